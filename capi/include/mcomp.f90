@@ -365,6 +365,12 @@ module mcomp
             type(c_ptr), value :: cluster
             type(c_ptr), intent(out) :: path
         end function
+        integer(c_int) function c_temporary_snapshot(cluster, path) &
+                bind(c, name="mcomp_temporary_snapshot")
+            import
+            type(c_ptr), value :: cluster
+            type(c_ptr), intent(out) :: path
+        end function
         integer(c_int) function c_local_patch(array, ndim, start, count) &
                 bind(c, name="mcomp_local_patch")
             import
@@ -531,11 +537,20 @@ contains
     end function
 
     ! Saves all of the cluster's memory to a file, whose path is on the machine that wrote it.
-    integer(c_int) function mcomp_snapshot(cluster, path) result(code)
+    ! A scratch cluster without a snapshot folder needs temporary=.true., and deletes the file.
+    integer(c_int) function mcomp_snapshot(cluster, path, temporary) result(code)
         type(c_ptr), intent(in) :: cluster
         character(:), allocatable, intent(out), optional :: path
+        logical, intent(in), optional :: temporary
         type(c_ptr) :: address
-        code = c_snapshot(cluster, address)
+        logical :: is_temporary
+        is_temporary = .false.
+        if (present(temporary)) is_temporary = temporary
+        if (is_temporary) then
+            code = c_temporary_snapshot(cluster, address)
+        else
+            code = c_snapshot(cluster, address)
+        end if
         if (code == mcomp_ok .and. present(path)) path = string_at(address)
     end function
 

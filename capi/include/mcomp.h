@@ -489,13 +489,17 @@ int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_
  * checkpoint, let them wait at a barrier.
  *
  * `*path` receives the file's path on the machine that wrote it. The string belongs to the library,
- * and stays valid until the thread's next snapshot or its exit. A scratch cluster deletes the file
- * when it ends, unless it was started with `--resume` or `--snapshots`. Warnings, such as that one,
- * go to stderr.
+ * and stays valid until the thread's next snapshot or its exit. Warnings go to stderr.
  *
- * Returns MCOMP_NOT_PERMITTED unless the client has the admin role, and MCOMP_BAD_DATA if a failure
- * has left the file incomplete. A call that fails can still leave a file. */
+ * Returns MCOMP_USAGE in a scratch cluster that was started without `--resume` or `--snapshots`,
+ * because it would delete the file when it ends. Returns MCOMP_NOT_PERMITTED unless the client has
+ * the admin role, and MCOMP_BAD_DATA if a failure has left the file incomplete. A call that fails
+ * can still leave a file. */
 int mcomp_snapshot(const mcomp *cluster, const char **path);
+
+/** Like mcomp_snapshot, but also works in a scratch cluster without a snapshot folder, which
+ * deletes the file when it ends. */
+int mcomp_temporary_snapshot(const mcomp *cluster, const char **path);
 
 /* --- Mappings --- */
 

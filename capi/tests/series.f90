@@ -48,8 +48,10 @@ program series
     call check(mcomp_get_patch(array, [first - 1], [first], mask))
     if (.not. all(mask)) error stop "mask"
 
-    call check(mcomp_snapshot(cluster))
-    call check(mcomp_snapshot(cluster, text))
+    if (mcomp_snapshot(cluster) /= mcomp_usage) error stop "no folder"
+    if (mcomp_snapshot(cluster, temporary=.false.) /= mcomp_usage) error stop "not temporary"
+    call check(mcomp_snapshot(cluster, temporary=.true.))
+    call check(mcomp_snapshot(cluster, text, temporary=.true.))
     print "(a)", text
 
 contains

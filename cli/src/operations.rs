@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Extent, Fence, Owner, SpaceReport};
+use mcomp_client::snapshot::SnapshotOptions;
 use mcomp_client::snapshot::requests::check_complete;
 use mcomp_client::{Cluster, Error, OpenPlace, Options, Place, Role, Session};
 use mcomp_config::Config;
@@ -415,9 +416,9 @@ fn fraction(part: u64, whole: u64) -> f64 {
 /// Takes a snapshot. If it lacks the names or some blocks, its file stays, but this fails.
 pub(crate) fn take_snapshot(
     config: &Config,
-    incremental: bool,
+    options: SnapshotOptions,
 ) -> Result<SnapshotCreated, SnapshotError> {
-    let created = mcomp_snapshot::create(config, incremental, &mut drop)?;
+    let created = mcomp_snapshot::create_as(config, options, &mut drop)?;
     check_complete(&created)?;
     Ok(created)
 }

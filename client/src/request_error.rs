@@ -15,6 +15,14 @@ pub enum RequestError {
     /// The request is impossible with the settings in mcomp.cfg.
     #[error("{0}")]
     Config(String),
+    /// A scratch cluster would delete the file when it ends, and the caller hasn't accepted that.
+    /// Nothing was saved.
+    #[error(
+        "this scratch cluster has no snapshot folder, so it would delete the file when it ends: \
+         start it with resume= (--resume). For a file that you read or copy before then, ask for a \
+         temporary snapshot, as with temporary=True (--temporary)"
+    )]
+    NoFolder,
     /// The secret cannot be loaded.
     #[error(transparent)]
     Secret(Arc<SecretError>),
@@ -141,6 +149,7 @@ impl RequestError {
         match self {
             RequestError::Secret(error) if error.is_io() => "io",
             RequestError::Config(_) | RequestError::Secret(_) => "config",
+            RequestError::NoFolder => "usage",
             RequestError::Unavailable { .. }
             | RequestError::NotRunning { .. }
             | RequestError::NotShared { .. } => "unavailable",
@@ -167,6 +176,7 @@ impl RequestError {
         match self {
             RequestError::Secret(error) if error.is_io() => 74,
             RequestError::Config(_) | RequestError::Secret(_) => 78,
+            RequestError::NoFolder => 64,
             RequestError::Unavailable { .. }
             | RequestError::NotRunning { .. }
             | RequestError::NotShared { .. } => 69,

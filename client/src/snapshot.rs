@@ -13,6 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
+use mcomp_config::Config;
 use mcomp_net::Cancellation;
 pub use mcomp_net::auth::SecretError;
 use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
@@ -47,6 +48,29 @@ pub struct SnapshotOptions {
     pub incremental: bool,
     /// Keeps only this many of the snapshots that were taken with `keep`, and deletes older ones.
     pub keep: Option<NonZeroU32>,
+    /// Accepts that a scratch cluster without a snapshot folder deletes the file when it ends. This
+    /// has no effect in other clusters.
+    pub temporary: bool,
+}
+
+impl SnapshotOptions {
+    /// Returns the request for the master, unless the caller expects a file that the cluster won't
+    /// keep. Every snapshot that a user asks for passes through here.
+    #[doc(hidden)]
+    pub fn to_request(self, config: &Config) -> Result<SnapshotCreate, RequestError> {
+        let is_kept = !config.is_scratch() || config.job_folder().is_some();
+        if is_kept || self.temporary {
+            Ok(SnapshotCreate::checkpoint(self.incremental, self.keep))
+        } else if config.seeds().is_empty() {
+            Err(RequestError::NoFolder)
+        } else {
+            Err(RequestError::Config(
+                "seeds don't tell whether a scratch cluster keeps its snapshots: connect with its \
+                 mcomp.cfg instead"
+                    .to_owned(),
+            ))
+        }
+    }
 }
 
 /// # Snapshots
@@ -56,9 +80,9 @@ impl Cluster {
     /// The file shows one instant, although other threads and programs go on writing. Python reads
     /// it with `mcomp.open_snapshot`, and `mcomp restore` or `mcomp scratch --resume` loads it.
     ///
-    /// The file goes to the folder `snapshot.dir` of mcomp.cfg. A scratch cluster deletes its
-    /// folder at the end, unless it was started with `--snapshots` or `--resume`. The call warns of
-    /// that, and of anything that has slowed it down, through `tracing` or on stderr.
+    /// The file goes to the folder `snapshot.dir` of mcomp.cfg, which a scratch cluster gets from
+    /// `--snapshots` or `--resume`. The call warns of anything that has slowed it down, through
+    /// `tracing` or on stderr.
     ///
     /// ```
     /// # let cluster = mcomp_client::Cluster::from_env()?;
@@ -71,6 +95,8 @@ impl Cluster {
     ///
     /// - [`Error::Snapshot`]: for example, the disk is full, mcomp.cfg's secret has no admin key,
     ///   or a process stayed away for longer than [`Options::timeout`](crate::Options::timeout).
+    ///   A scratch cluster without a folder only takes a [temporary](SnapshotOptions::temporary)
+    ///   snapshot.
     /// - [`Error::Options`]: the client's options don't come from an mcomp.cfg or from seeds.
     ///
     /// A call that fails or is cancelled can still leave a file.
@@ -78,7 +104,7 @@ impl Cluster {
         self.snapshot_with(SnapshotOptions::default())
     }
 
-    /// Like [`Cluster::snapshot`], but can save only the changes, and delete older snapshots.
+    /// Like [`Cluster::snapshot`], but with [options](SnapshotOptions).
     pub fn snapshot_with(&self, options: SnapshotOptions) -> Result<Snapshot, Error> {
         let (_, created) = self.request_snapshot(options, &mut |_| {})?;
         check_complete(&created)?;
@@ -109,7 +135,7 @@ impl Cluster {
                     .to_owned(),
             ));
         };
-        let request = SnapshotCreate::checkpoint(options.incremental, options.keep);
+        let request = options.to_request(config)?;
         // Unlike `fastrand`, a UUID differs between a parent and its forked children.
         let key = SnapshotCreate::FIRST_KEY | Uuid::new_v4().as_u64_pair().1;
         // The master itself might be on the machine that a scratch cluster loses.

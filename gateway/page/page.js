@@ -149,11 +149,15 @@ function openServer(open) {
 
 async function act(action, id) {
   if (action === 'kill' && !confirm(`Kill server ${id}?`)) return
-  put($('result'), `${capital(action)} …`)
+  put($('result'), `${capital(action.replace('_', ' '))} …`)
   const server = id && Number(id)
-  const failure = ({ message, status }) => ({ result: message, needsToken: status === 401 })
-  const { result, needsToken } = await request('actions', { action, server }).catch(failure)
-  put($('result'), html`${capital(result)} <button data-dismiss>Dismiss</button>`)
+  const failure = ({ message, status }) => ({ result: message, status })
+  const { result, status } = await request('actions', { action, server }).catch(failure)
+  const needsToken = status === 401
+  // A scratch cluster without a folder takes only temporary snapshots.
+  const isRefused = action === 'snapshot' && status === 400
+  const retry = isRefused && html`<button data-action="temporary_snapshot">Take a temporary snapshot</button> `
+  put($('result'), html`${capital(result)} ${retry}<button data-dismiss>Dismiss</button>`)
   update({ needsToken })
   if (needsToken) $('token').focus()
 }

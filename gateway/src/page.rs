@@ -61,12 +61,14 @@ pub trait Dashboard: Debug + Send + Sync {
 #[serde(
     tag = "action",
     content = "server",
-    rename_all = "lowercase",
+    rename_all = "snake_case",
     deny_unknown_fields
 )]
 pub enum Action {
     /// Create a snapshot.
     Snapshot,
+    /// Create a snapshot even if a scratch cluster will delete it when it ends.
+    TemporarySnapshot,
     /// Kill a server.
     Kill(u32),
     /// Pause a server's process.

@@ -45,10 +45,15 @@ pub(crate) fn create_snapshot(
     cluster: &Cluster,
     keep: Option<NonZeroU32>,
     incremental: bool,
+    temporary: bool,
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
-        let options = SnapshotOptions { incremental, keep };
+        let options = SnapshotOptions {
+            incremental,
+            keep,
+            temporary,
+        };
         let (master, created) = cluster
             .client
             .request_snapshot(options, &mut |at| report(&progress, at.done, at.total))?;

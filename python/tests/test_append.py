@@ -314,7 +314,7 @@ def test_a_snapshot_during_an_append_restores_without_its_rows(name, monkeypatch
     array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(9, WIDTH), split=True)
     array.append(np.full((4, WIDTH), 1))
     snapshots = []
-    before(monkeypatch, BEFORE_COMMIT, lambda: snapshots.append(mcomp.snapshot()))
+    before(monkeypatch, BEFORE_COMMIT, lambda: snapshots.append(mcomp.snapshot(temporary=True)))
     array.append(np.full((4, WIDTH), 2))
     [snapshot] = snapshots
     saved = snapshot[name]
@@ -451,7 +451,7 @@ class TestConcurrentAppenders:
 
         def observe_until(length):
             def observe():
-                observed.append(mcomp.snapshot()[name][...])
+                observed.append(mcomp.snapshot(temporary=True)[name][...])
                 observed.extend(array[...] for _ in range(5))
                 return len(observed[-1]) >= length
 

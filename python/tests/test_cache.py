@@ -32,7 +32,7 @@ FORK = multiprocessing.get_context("fork")
 # Such a cache computes only its misses. test_cache_checks.py covers the hits that others compute.
 unchecked = functools.partial(CachedDataset, check=False)
 
-pytestmark = pytest.mark.filterwarnings("error", "ignore:.*use of fork", "ignore:this snapshot")
+pytestmark = pytest.mark.filterwarnings("error", "ignore:.*use of fork")
 
 
 class Samples:
@@ -332,7 +332,7 @@ def test_a_worker_of_a_removed_cache_leaves_nothing(name, recursive, owner, meth
 def test_a_stopped_worker_does_not_write_into_a_restored_cache(name, capfd):
     cached = unchecked(Samples(24, MIB), name)
     read(cached, [0])
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     read(cached, list(range(1, 9)))
     with halted_worker(Pieces, "write", signal.SIGSTOP, cached) as worker:
         saved.restore(name)

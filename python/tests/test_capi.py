@@ -129,7 +129,11 @@ def test_raw_pointers_pass_between_machines(build):
 @MACHINES
 def test_an_ordinary_user_protects_pins_and_passes_mapped_memory(build, machine):
     with scratch():
-        line = *as_ordinary_user(), build("cc", "tests/mapping.c"), "mcomp snapshot create"
+        line = (
+            *as_ordinary_user(),
+            build("cc", "tests/mapping.c"),
+            "mcomp snapshot create --temporary",
+        )
         run(*line, env=environment(machine), timeout=TIMEOUT)
 
 

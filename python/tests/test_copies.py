@@ -155,7 +155,7 @@ def test_results_need_no_descriptors_and_stray_stores_are_private(model):
 def test_results_outlast_a_restore_and_the_cluster():
     with mcomp.scratch(1, "1MiB") as cluster:
         mcomp.put("model", [np.full(9, 1)])
-        snapshot = command("snapshot", "create")
+        snapshot = command("snapshot", "create", "--temporary")
         found = mcomp.get("model")
         mcomp.put("model", [np.full(9, 2)], replace=True)
         found += mcomp.get("model")

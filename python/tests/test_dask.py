@@ -171,7 +171,7 @@ def test_a_slice_reads_only_that_slice(client, array, name, scheduler, monkeypat
 
     monkeypatch.setattr(Storage, "read", counting_read)
     with dask.config.set(scheduler=scheduler or client):
-        for source in array, mcomp.snapshot()[name]:
+        for source in array, mcomp.snapshot(temporary=True)[name]:
             for index in np.s_[5, :3], np.s_[90:210:7, 4], np.s_[7, 7]:
                 sizes.clear()
                 assert np.array_equal(source.to_dask((100, -1))[index].compute(), DATA[index])
@@ -212,7 +212,7 @@ def test_the_mapping_behind_views_ends_by_itself(array, monkeypatch):
 
 def test_chunks_that_cannot_be_mapped_are_copied():
     with mcomp.scratch(3, "1MiB", replicas=3):
-        for source in mcomp.put("data", DATA), mcomp.snapshot()["data"]:
+        for source in mcomp.put("data", DATA), mcomp.snapshot(temporary=True)["data"]:
             assert np.array_equal(source.to_dask(100, copy=False).compute(), DATA)
 
 

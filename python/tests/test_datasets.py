@@ -375,7 +375,7 @@ def test_fill_values_hide_no_new_value_and_lose_no_missing_one(name, tmp_path):
 def test_a_restore_brings_back_the_length_and_the_keys_with_the_rows(name):
     put(name, days(0), maxshape={"time": 5})
     append(name, days(1), once=1)
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     append(name, days(2), once=2)
     assert saved[f"{name}/count"][...].tolist() == [0, 1]
     with pytest.raises(ValueError, match="restore them together"):
@@ -444,7 +444,7 @@ def test_values_keep_their_dates_when_appenders_are_killed_and_paused(name):
         paused = start([100], _executor, "_write_batch", signal.SIGSTOP)
         os.waitid(os.P_PID, paused.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         healthy = [start(range(1, 11)), start(range(5, 21))]
-        snapshots = [mcomp.snapshot()]
+        snapshots = [mcomp.snapshot(temporary=True)]
         for process in healthy:
             process.join(TIMEOUT)
             assert process.exitcode == 0
@@ -455,7 +455,7 @@ def test_values_keep_their_dates_when_appenders_are_killed_and_paused(name):
     finally:
         for process in processes:
             process.kill()
-    snapshots.append(mcomp.snapshot())
+    snapshots.append(mcomp.snapshot(temporary=True))
     assert sorted(numbers_of(load(name))) == [*range(21), 100]
     assert numbers_of(load(name, snapshots[1])) == numbers_of(load(name))
     assert set(numbers_of(load(name, snapshots[0]))) <= set(range(21))

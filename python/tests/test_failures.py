@@ -82,7 +82,7 @@ def test_a_full_memory_a_dead_server_and_a_restore(monkeypatch):
         command("start", "0")
         assert array[0] == 1
 
-        snapshot = command("snapshot", "create")
+        snapshot = command("snapshot", "create", "--temporary")
         array[0] = 2
         with pytest.raises(mcomp.errors.MapError, match="restore"), mcomp.create("mapped", 1).map():
             command("restore", snapshot)

@@ -13,7 +13,7 @@ def frozen():
     with mcomp.scratch(1, "1MiB") as scratch:
         client = mcomp.connect(scratch.config, timeout=2 * TIMEOUT)
         array = client.create("array", 1000, "i8")
-        snapshot = client.snapshot()
+        snapshot = client.snapshot(temporary=True)
         lock = client.lock("held")
         lock.__enter__()
         command("freeze", "0")
@@ -29,7 +29,7 @@ def frozen():
         "client.lock('other').__enter__()",
         "lock.__exit__(None, None, None)",
         "client.barrier('barrier', 2)",
-        "client.snapshot()",
+        "client.snapshot(temporary=True)",
         "snapshot.restore('array')",
         "client.create('new', 1)",
         "client.attach('array')",

@@ -15,7 +15,7 @@ from mcomp._write._write import Write
 from mcomp.errors import KeyReusedError, ReplicasWarning, UsageError
 from support import ROOT, command
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning", "ignore:this snapshot will be")
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
 EXAMPLES = json.loads((ROOT / "tests/data/key-claims.json").read_text())
 

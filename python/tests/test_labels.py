@@ -21,7 +21,7 @@ def test_labels_follow_an_array_everywhere():
         mcomp.create("old", (4, 1024), "i2", dims=DIMS, attrs=ATTRS, fill_value=-9, split=True)
         cluster._core.rename("old", "new")
         array = mcomp.attach("new")
-        saved = mcomp.snapshot()
+        saved = mcomp.snapshot(temporary=True)
         saved.restore("new", to="restored")
         found = [array, array.shards[1].array, saved["new"], mcomp.attach("restored")]
         found.append(mcomp.put("copy", saved["new"]))
@@ -170,7 +170,7 @@ def test_an_array_with_the_lifetime_of_a_process_can_be_filled_and_replace_anoth
 def test_too_many_labels_for_one_restore_are_refused_before_anything_changes():
     with mcomp.scratch(1, "1MiB"):
         arrays = [mcomp.create(f"a/{i % 2}/{i}", 1, attrs={"a": "a" * 4000}) for i in range(18)]
-        saved = mcomp.snapshot()
+        saved = mcomp.snapshot(temporary=True)
         arrays[0][0] = 1
         with pytest.raises(ValueError, match="restore fewer names"):
             saved.restore("a/")

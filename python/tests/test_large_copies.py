@@ -87,7 +87,7 @@ def test_a_copy_that_cannot_fit_is_an_error():
         mcomp.put("pickle", {"x" * 24 * MIB}, allow_pickle=True)
         mcomp.ragged.put("rows", [np.zeros(MIB, "u1"), np.zeros(1, "u1")])
         mcomp.ragged.put("text", ["x" * MIB])
-        run_within(76, TOO_LARGE, mcomp.snapshot().path)
+        run_within(76, TOO_LARGE, mcomp.snapshot(temporary=True).path)
 
 
 # Besides the object, the limit has room for only one array or copy of this size.

@@ -47,7 +47,7 @@ def writes_of(client):
     keyed.add_at(0, 1, once="earlier")
     client.put("removed", b"1", replace=True)
     freed = client.raw.alloc(8)
-    saved = client.snapshot()
+    saved = client.snapshot(temporary=True)
     chunks = dask.array.ones(4, dtype="i8", chunks=2)
     raw = client.raw
     return {

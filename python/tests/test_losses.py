@@ -148,7 +148,7 @@ def test_waiting_calls_fail_as_soon_as_memory_is_lost(replicas):
             lambda: mcomp.create("new", 1),
             lambda: mcomp.attach("table"),
             lambda: flag.wait(0, 0),
-            mcomp.snapshot,
+            lambda: mcomp.snapshot(temporary=True),
         ]
         waiting = [pool.submit(call) for call in calls]
         kill_with_their_files(cluster, pids)

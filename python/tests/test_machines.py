@@ -49,9 +49,9 @@ def test_two_machines_write_and_a_third_reads():
         assert "server=0,1" in repr(pages)
         with on_machine("a", WRITER, 0), on_machine("b", WRITER, 1) as second:
             wait_until(lambda: pages[1, -1, 0] >= 3)
-            snapshots = [command("snapshot", "create")]
+            snapshots = [command("snapshot", "create", "--temporary")]
             second.kill()
-            snapshots.append(command("snapshot", "create"))
+            snapshots.append(command("snapshot", "create", "--temporary"))
             reached = pages[0, 0, 0]
             wait_until(lambda: pages[0, -1, 0] > reached)
         with on_machine("c", READER) as reader:

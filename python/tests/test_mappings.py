@@ -145,7 +145,8 @@ with mcomp.lock("lock") as held:
     for byte, read in enumerate(reads, 10):
         second[...] = byte
         read()
-        subprocess.run([sys.executable, "-m", "mcomp", "snapshot", "create"], check=True)
+        line = [sys.executable, "-m", "mcomp", "snapshot", "create", "--temporary"]
+        subprocess.run(line, check=True)
         assert (first[...] == byte).all(), byte
 """
     with scratch():

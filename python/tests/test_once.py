@@ -140,7 +140,7 @@ def test_keys_live_and_die_with_their_array():
         assert mcomp.ls() == ["a", "copy"]
         assert "keys=2" in command("ls")
 
-        snapshot = mcomp.snapshot()
+        snapshot = mcomp.snapshot(temporary=True)
         assert mcomp.create("a", 1, replace=True).pending(["k"]) == ["k"]
         with pytest.raises(FileNotFoundError):
             array.add_at(0, 1, once="k")

@@ -392,10 +392,12 @@ C_WITHOUT_REPLICAS = {
     "map_read_only": lambda u: u.maps("map_read_only"),
     "map_at": lambda u: u.maps("map_at", 0x6000_0000_0000),
 }
-# A new client fails at once, a fork has rules of its own, and the others send nothing.
+# A new client fails at once, a fork has rules of its own, a temporary snapshot is an ordinary one
+# in this cluster, and the others send nothing.
 C_EXEMPT = """
     connect connect_seeds renew_after_fork close reconnect cancel error error_kind usage_error
     abi_version shard_count shard describe_array dim_name local_patch server_patch
+    temporary_snapshot
 """
 
 

@@ -148,6 +148,6 @@ def test_the_parser_of_snapshot_files(compress, k):
 
     with mcomp.scratch(2, k, compress=compress) as cluster:
         mcomp.put("numbers", np.arange(k // 4 - 60_000), split=True)
-        path = mcomp.snapshot().path
+        path = mcomp.snapshot(temporary=True).path
         [node_key] = keys(Path(cluster.config).with_name("mcomp.secret"), "node")
         assert parser["read_full"](path, bytes.fromhex(node_key)) == mcomp.raw.read(0, 2 * k)

@@ -148,7 +148,7 @@ def test_the_memory_of_a_reduction_does_not_grow_with_the_number_of_slabs(name, 
 def test_every_kind_of_array_has_reductions(name, options):
     array = mcomp.create(name, GRID.shape, GRID.dtype, **options)
     array[...] = GRID
-    for each in (array, pickle.loads(pickle.dumps(array)), mcomp.snapshot()[name]):
+    for each in (array, pickle.loads(pickle.dumps(array)), mcomp.snapshot(temporary=True)[name]):
         for axis in (None, 0, 1):
             np.testing.assert_array_equal(each.mean(axis), GRID.mean(axis))
 

@@ -233,7 +233,7 @@ def test_shards_return_with_a_restore(data):
         before = placement(
             mcomp.put("array", data, order="F" if data.flags.fnc else "C", split=[1, 0])
         )
-        snapshot = command("snapshot", "create")
+        snapshot = command("snapshot", "create", "--temporary")
         assert (mcomp.open_snapshot(snapshot)["array"].to_dask().compute() == data).all()
         mcomp.remove("array")
         command("restore", snapshot)

@@ -104,7 +104,7 @@ def snapshot_while_one_waits(arrivals):
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(arrivals.barrier, 0, 2, TIMEOUT)
         wait_until(lambda: arrivals.notify(0))
-        saved = mcomp.snapshot()
+        saved = mcomp.snapshot(temporary=True)
         assert arrivals.barrier(0, 2, TIMEOUT) == waiting.result()
     return saved
 
@@ -130,7 +130,7 @@ def test_a_plain_count_of_arrivals_loses_only_its_unfinished_round():
     """Earlier clients saved a counter in this form."""
     with mcomp.scratch(1, "1MiB"):
         mcomp.put("arrivals", np.array([7]))
-        mcomp.snapshot().restore("arrivals")
+        mcomp.snapshot(temporary=True).restore("arrivals")
         check_next_round(mcomp.attach("arrivals"), 4)
 
 

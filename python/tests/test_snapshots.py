@@ -37,7 +37,7 @@ def saved(cluster):
     mcomp.create("sim/empty", (0, 3))
     mcomp.create("sim/zeros", 10_000, lifetime="process")
     mcomp.raw.write(mcomp.raw.alloc(3, "plain"), b"abc")
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     for name in mcomp.ls():
         mcomp.remove(name)
     return saved
@@ -144,7 +144,7 @@ def test_a_read_takes_only_its_pieces_and_each_once(saved):
 def test_shuffled_rows_read_about_those_rows_in_many_threads(high):
     table = np.random.default_rng(3).integers(0, high, (1 << 14, 64), "u8")
     mcomp.put("table", table, split=True)
-    saved = mcomp.snapshot()["table"]
+    saved = mcomp.snapshot(temporary=True)["table"]
 
     def read(seed):
         ids = np.random.default_rng(seed).choice(len(table), 16)
@@ -163,7 +163,7 @@ def test_split_and_aligned_arrays_and_objects():
     mcomp.put("x/model", {"weights": GRID[0], 1: (2.5, b"bytes")})
     mcomp.put("x/list", [1, 2])
     mcomp.put("x/set", {1}, allow_pickle=True)
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     saved.restore("x/", to="y/")
     for read in (lambda name: saved["x/" + name], lambda name: mcomp.attach("y/" + name)):
         assert np.array_equal(read("split")[...], GRID[:100])
@@ -186,9 +186,9 @@ def test_split_and_aligned_arrays_and_objects():
 
 def test_an_incremental_chain_stays_readable_after_its_files_are_deleted():
     grid = mcomp.put("grid", GRID)
-    parent = mcomp.snapshot().path
+    parent = mcomp.snapshot(temporary=True).path
     grid[600], grid[700:710] = 1, 0
-    child = command("snapshot", "create", "--incremental")
+    child = command("snapshot", "create", "--temporary", "--incremental")
     saved = mcomp.open_snapshot(child)
     os.remove(parent)
     with pytest.raises(mcomp.errors.FileError, match="parent"):
@@ -241,7 +241,7 @@ def test_files_and_pickles_need_no_cluster(saved, tmp_path, monkeypatch):
         f"print(pickle.loads({pickled!r})[7, 7], mcomp.open_snapshot({saved.path!r}).get('plain'))"
     )
     assert run(sys.executable, "-c", code, env=NO_CLUSTER, cwd="/") == f"{GRID[7, 7]} b'abc'"
-    os.replace(mcomp.snapshot().path, tmp_path / "copy.mcs")
+    os.replace(mcomp.snapshot(temporary=True).path, tmp_path / "copy.mcs")
     with pytest.raises(FileNotFoundError, match="different snapshot"):
         pickle.loads(pickled)[0]
 
@@ -279,7 +279,7 @@ def test_a_forked_child_may_close_all_descriptors(saved):
 def test_a_file_on_another_machine_is_reported_at_its_first_use(monkeypatch, tmp_path):
     real = mcomp._core.Dataset
     monkeypatch.setattr(mcomp._core, "Dataset", lambda _: real(tmp_path / "nothing"))
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     with pytest.raises(FileNotFoundError, match=r"on the machine of snapshot process 0 \(127"):
         saved.ls()
     monkeypatch.undo()
@@ -291,7 +291,7 @@ def test_ctrl_c_ends_the_wait_for_a_frozen_master():
     try:
         code = (
             "import signal\nsignal.signal(signal.SIGALRM, "
-            "signal.default_int_handler)\nsignal.alarm(1)\nmcomp.snapshot()"
+            "signal.default_int_handler)\nsignal.alarm(1)\nmcomp.snapshot(temporary=True)"
         )
         with program(code, stderr=subprocess.PIPE) as process:
             assert "KeyboardInterrupt" in process.communicate(timeout=TIMEOUT)[1]
@@ -321,7 +321,7 @@ def test_names_fit_into_the_memory_that_they_had():
     # The first one reaches into the second server.
     for name, mebibytes in [("z", 24), ("a", 4), ("b", 12)]:
         mcomp.create(name, mebibytes << 20, "u1")
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     for name in saved:
         mcomp.remove(name)
     assert saved.restore("") == ["a", "b", "z"]
@@ -343,7 +343,7 @@ def test_a_rejected_restore_changes_nothing(saved):
 def test_names_that_exceed_one_command_are_rejected_first():
     for number in range(140):
         mcomp.raw.alloc(1, f"{number:03}")
-    saved = mcomp.snapshot()
+    saved = mcomp.snapshot(temporary=True)
     with pytest.raises(ValueError, match="140 names"):
         saved.restore("", to="x" * 500)
     assert len(saved.restore("", to="x" * 430)) == 140
@@ -367,7 +367,7 @@ def test_the_command(saved, tmp_path):
     reply = command("restore", saved.path, "--prefix", "sim/grid", "--to", "Grid", "--json")
     assert json.loads(reply)["names"] == ["Grid"]
     assert np.array_equal(mcomp.get("Grid"), GRID)
-    mcomp.snapshot()
+    mcomp.snapshot(temporary=True)
     assert command("restore", "latest", "--prefix", "other", "--to", "copy") == "copy"
     assert other[0] == mcomp.get("copy")[0] == 1
     damaged = damaged_copy(saved, tmp_path)
@@ -385,7 +385,7 @@ def test_quiet_restores_are_one_instant_and_disturb_no_other_name():
     for version in range(2):
         for name in names:
             mcomp.put(name, np.full(1000, version), replace=True)
-        versions.append(mcomp.snapshot())
+        versions.append(mcomp.snapshot(temporary=True))
     counter, done = mcomp.create("counter", 1, "i8"), threading.Event()
     core = mcomp._default._core
 

@@ -94,7 +94,7 @@ def test_what_numpy_copies_is_writable(name):
 
 def test_a_snapshot_follows_the_same_rule(name):
     mcomp.put(name, grid())
-    saved = mcomp.snapshot()[name]
+    saved = mcomp.snapshot(temporary=True)[name]
     assert not saved[0].flags.writeable
     assert saved[[0]].flags.writeable
     assert saved.read(0).flags.writeable

@@ -24,9 +24,7 @@ from PIL import Image
 from support import stop_pid, wait_until
 
 pytestmark = pytest.mark.filterwarnings(
-    "error::RuntimeWarning",
-    "ignore::mcomp.errors.ReplicasWarning",
-    "ignore:this snapshot will be",
+    "error::RuntimeWarning", "ignore::mcomp.errors.ReplicasWarning"
 )
 
 VALUES = np.array([1.0, 2, 3, 4])
@@ -131,7 +129,7 @@ def values(tmp_path_factory):
             "memmap": np.load(folder / "v.npy", "r"),
             "Array": shared,
             "mapping": shared.mapped("r"),
-            "snapshot": mcomp.snapshot()["values"],
+            "snapshot": mcomp.snapshot(temporary=True)["values"],
             "h5py": hdf5.create_dataset("v", data=VALUES),
             "netCDF4": netcdf["v"],
             "zarr": zarr.array(VALUES, chunks=(2,)),

@@ -67,7 +67,7 @@ def test_real_files_survive_a_snapshot_and_a_restore(tmp_path):
         for path in paths:
             with xr.open_dataset(path) as dataset:
                 mcomp.xarray.put(f"in/{path.stem}", dataset, split=True)
-        saved = mcomp.snapshot()
+        saved = mcomp.snapshot(temporary=True)
         mcomp.remove("in", recursive=True)
         assert mcomp.ls() == []
         in_snapshot = mcomp.xarray.attach("in/ostia_monthly", cluster=saved)
@@ -311,7 +311,7 @@ def test_the_attributes_of_many_variables_exceed_one_publication(name):
     mcomp.xarray.put(name, dataset)
     assert_identical(xr.open_dataset(name, engine="mcomp"), dataset)
     with pytest.raises(ValueError, match="incomplete without the dataset"):
-        mcomp.snapshot().restore(f"{name}/v0", to=f"{name}/copy")
+        mcomp.snapshot(temporary=True).restore(f"{name}/v0", to=f"{name}/copy")
 
 
 def test_to_netcdf_chooses_the_encoding_that_it_would_without_mcomp(name, tmp_path):

@@ -6,6 +6,7 @@ use std::io::IoSliceMut;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use mcomp_client::snapshot::SnapshotOptions;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
@@ -13,8 +14,8 @@ use mcomp_snapshot::file::{
     Chain, Folder, Lineage, MAX_NUMBER, Meta, STRIPE_BYTES, SnapshotWriter, Unsigned,
 };
 use mcomp_snapshot::{
-    Newest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotCreate, SnapshotError,
-    Snapshotter, create_as, create_for_job, ensure_snapshot_key, make_way,
+    Newest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotError, Snapshotter,
+    create_as, create_for_job, ensure_snapshot_key, make_way,
 };
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
@@ -791,9 +792,13 @@ fn memory_of(cluster: &Running) -> Vec<u8> {
 fn incremental_checkpoints_with_a_limit_are_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 1 << 20, "[snapshot]\nfull_every = 2");
-    let request = SnapshotCreate::checkpoint(true, 1.try_into().ok());
+    let options = SnapshotOptions {
+        incremental: true,
+        keep: 1.try_into().ok(),
+        ..SnapshotOptions::default()
+    };
     for files in [1, 2, 1, 2] {
-        create_as(&cluster.config, request, &mut drop).unwrap();
+        create_as(&cluster.config, options, &mut drop).unwrap();
         let folder = Folder::open(&cluster.config.snapshot().dir).unwrap();
         assert_eq!(folder.list().unwrap().len(), files);
     }

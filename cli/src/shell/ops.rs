@@ -488,12 +488,20 @@ pub(super) const OPERATIONS: &[Operation] = &[
     Operation {
         op: "snapshot",
         effect: "Saves the whole memory to a file.",
-        fields: &[optional(
-            "incremental",
-            FieldType::Boolean,
-            "false",
-            "save only changes since the last snapshot",
-        )],
+        fields: &[
+            optional(
+                "incremental",
+                FieldType::Boolean,
+                "false",
+                "save only changes since the last snapshot",
+            ),
+            optional(
+                "temporary",
+                FieldType::Boolean,
+                "false",
+                "let a scratch cluster without a folder delete the file",
+            ),
+        ],
         reply: &[
             reply(
                 "path",

@@ -72,6 +72,7 @@ pub(super) enum ShellRequest {
     },
     Snapshot {
         incremental: bool,
+        temporary: bool,
     },
     Status,
     Help,
@@ -180,6 +181,7 @@ impl ShellRequest {
             },
             "snapshot" => ShellRequest::Snapshot {
                 incremental: fields.optional("incremental").unwrap_or_default(),
+                temporary: fields.optional("temporary").unwrap_or_default(),
             },
             "status" => ShellRequest::Status,
             "help" => ShellRequest::Help,
@@ -381,11 +383,17 @@ mod tests {
             ),
             (
                 r#"{"op":"snapshot"}"#,
-                ShellRequest::Snapshot { incremental: false },
+                ShellRequest::Snapshot {
+                    incremental: false,
+                    temporary: false,
+                },
             ),
             (
-                r#"{"op":"snapshot","incremental":true}"#,
-                ShellRequest::Snapshot { incremental: true },
+                r#"{"op":"snapshot","incremental":true,"temporary":true}"#,
+                ShellRequest::Snapshot {
+                    incremental: true,
+                    temporary: true,
+                },
             ),
         ] {
             assert_eq!(parse(line).1.unwrap(), request, "{line}");

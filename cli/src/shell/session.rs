@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mcomp_client::meta::{AllocationSpec, Fence};
+use mcomp_client::snapshot::SnapshotOptions;
 use mcomp_client::{Cluster, Error, Lock, OpenPlace, RenewedSession, Session, Status};
 use mcomp_config::Config;
 use mcomp_monitor::ClusterStatus;
@@ -203,9 +204,17 @@ impl ShellState {
                 &addr.allocation(cluster)?,
                 cluster.space().k(),
             )),
-            ShellRequest::Snapshot { incremental } => {
+            ShellRequest::Snapshot {
+                incremental,
+                temporary,
+            } => {
+                let options = SnapshotOptions {
+                    incremental,
+                    keep: None,
+                    temporary,
+                };
                 let config = cluster.admin().current_config(&self.config);
-                ShellReply::Snapshot(SnapshotReply::of(&take_snapshot(&config, incremental)?))
+                ShellReply::Snapshot(SnapshotReply::of(&take_snapshot(&config, options)?))
             }
         })
     }

@@ -748,15 +748,17 @@ class Cluster:
 
     # Snapshots
 
-    def snapshot(self, *, keep: int | None = None, incremental: bool = False) -> Snapshot:
+    def snapshot(
+        self, *, keep: int | None = None, incremental: bool = False, temporary: bool = False
+    ) -> Snapshot:
         """Save all of the cluster's memory to a file, while writers keep running.
 
         The file shows the memory as of a single instant. That instant can fall in the middle of a
         step of your program, so take a checkpoint while the writers wait at a barrier.
 
         The file is written to the snapshot folder on the machine that ``snapshot.master`` names in
-        mcomp.cfg, and stays there until it is deleted. A `mcomp.scratch` cluster deletes its
-        snapshots when it stops, unless you gave it a folder for them.
+        mcomp.cfg, and stays there until it is deleted. A `mcomp.scratch` cluster needs a folder
+        from its argument `resume` or `snapshots`, unless the snapshot is `temporary`.
 
         Parameters
         ----------
@@ -767,6 +769,9 @@ class Cluster:
             Save only the 4 KiB blocks that have changed since an earlier snapshot of this cluster.
             The file is then useless without the earlier ones in its folder. It is complete anyway
             if there is none to build on, and with `keep` now and then, so that old files can go.
+        temporary : bool, default False
+            Accept that a scratch cluster without a folder deletes the file when it ends, because
+            you only want a consistent read. This has no effect in other clusters.
 
         Returns
         -------
@@ -776,6 +781,8 @@ class Cluster:
 
         Raises
         ------
+        ValueError
+            If this is a scratch cluster without a folder, and `temporary` is false.
         PermissionError
             If this client does not have the admin role.
         mcomp.errors.FileError
@@ -787,20 +794,19 @@ class Cluster:
         -----
         RuntimeWarning
             Once if the machines share the folder, but could not write the file in parallel. Also if
-            the file will be deleted with its scratch cluster, or if something is wrong with the
-            folder's key.
+            something is wrong with the folder's key.
 
         Examples
         --------
         >>> ramp = mcomp.put("ramp", np.arange(3))
-        >>> saved = mcomp.snapshot()
+        >>> saved = mcomp.snapshot(temporary=True)
         >>> ramp[:] = 0
         >>> saved["ramp"][:].tolist()
         [0, 1, 2]
         """
         from mcomp import _snapshots
 
-        return _snapshots.create(self._client, keep, incremental)
+        return _snapshots.create(self._client, keep, incremental, temporary)
 
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
         """Open a snapshot file.
@@ -835,7 +841,7 @@ class Cluster:
         Examples
         --------
         >>> _ = mcomp.put("ramp", np.arange(3))
-        >>> path = mcomp.snapshot().path
+        >>> path = mcomp.snapshot(temporary=True).path
         >>> mcomp.open_snapshot(path).ls()
         ['ramp']
         """

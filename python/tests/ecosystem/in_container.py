@@ -105,11 +105,11 @@ def take_all_memory():
         table = mcomp.create("table", (cluster.size // MIB, MIB), "u1")
         for number in range(len(table)):
             table[number] = ROW
-        mcomp.snapshot(keep=1)
+        mcomp.snapshot(keep=1, temporary=True)
         writer = pool.submit(update)
         try:
             for _ in range(3):
-                mcomp.snapshot(keep=1)
+                mcomp.snapshot(keep=1, temporary=True)
         finally:
             is_done.set()
         writer.result()

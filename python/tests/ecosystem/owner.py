@@ -104,7 +104,7 @@ def kill_and_await_restart(cluster):
         if None not in after and after != before:
             break
         time.sleep(0.01)
-    cluster.snapshot()
+    cluster.snapshot(temporary=True)
 
 
 def main(launcher):

@@ -281,7 +281,7 @@ def start_beside_a_stranger():
     stranger = subprocess.Popen(line, stdout=subprocess.PIPE)
     stranger.stdout.readline()
     mcomp = f"{sys.executable} -m mcomp"
-    job = f"{mcomp} write 0xfffff xy -q && {mcomp} snapshot create"
+    job = f"{mcomp} write 0xfffff xy -q && {mcomp} snapshot create --temporary"
     for flags in ["--servers=2"], ["--on=m0,m1", "--servers=3", "--replicas=3"]:
         output(0, *SCRATCH, *flags, "--", "sh", "-c", job)
     assert stranger.poll() is None

@@ -77,8 +77,11 @@ fn written(request: &ShellRequest) -> Vec<u8> {
             line
         }
         ShellRequest::Status => json!({"op": "status"}),
-        ShellRequest::Snapshot { incremental } => {
-            json!({"op": "snapshot", "incremental": incremental})
+        ShellRequest::Snapshot {
+            incremental,
+            temporary,
+        } => {
+            json!({"op": "snapshot", "incremental": incremental, "temporary": temporary})
         }
         ShellRequest::Alloc {
             size,

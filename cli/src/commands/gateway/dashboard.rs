@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use mcomp_client::array;
+use mcomp_client::snapshot::SnapshotOptions;
 use mcomp_config::Config;
 use mcomp_gateway::{Action, ActionError, Dashboard};
 use mcomp_launch::up::{ControlRequest, Role};
@@ -73,8 +74,12 @@ impl ClusterDashboard {
 
     fn execute(&self, action: Action) -> anyhow::Result<String> {
         let request = match action {
-            Action::Snapshot => {
-                let created = take_snapshot(&self.globals.config()?, false)?;
+            Action::Snapshot | Action::TemporarySnapshot => {
+                let options = SnapshotOptions {
+                    temporary: action == Action::TemporarySnapshot,
+                    ..SnapshotOptions::default()
+                };
+                let created = take_snapshot(&self.globals.config()?, options)?;
                 let warning = created.warning.map(|warning| format!("; {warning}"));
                 return Ok(format!(
                     "created {}{}",
@@ -160,7 +165,7 @@ impl Dashboard for ClusterDashboard {
 
     fn act(&self, action: Action) -> Result<String, ActionError> {
         let (needed, word) = match action {
-            Action::Snapshot => (Buttons::Snapshots, "snapshots"),
+            Action::Snapshot | Action::TemporarySnapshot => (Buttons::Snapshots, "snapshots"),
             _ => (Buttons::Faults, "faults"),
         };
         if !self.allowed.contains(&needed) {

@@ -56,7 +56,7 @@ class Call:
         self._process = subprocess.Popen(
             line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
         )
-        pickle.dump(arguments, self._process.stdin)
+        self._process.stdin.write(pickle.dumps(arguments))
         self._process.stdin.flush()
 
     def has_ended(self):
@@ -88,7 +88,7 @@ def _serve_call(path, name):
         os.dup2(2, 1)
         sys.path.insert(0, os.path.dirname(path))
         function = getattr(importlib.import_module(Path(path).stem), name)
-        pickle.dump(function(*pickle.load(sys.stdin.buffer)), results)
+        results.write(pickle.dumps(function(*pickle.load(sys.stdin.buffer))))
 
 
 def start(function, *arguments, machines=3, round_trip_us=200, wrapper=()):

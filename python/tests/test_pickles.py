@@ -50,7 +50,7 @@ print(pickle.dumps(handles).hex())
 
 def test_a_process_without_access_passes_handles_on(array, name):
     with mcomp.connect() as cluster:
-        saved = cluster.snapshot()
+        saved = cluster.snapshot(temporary=True)
         handles = {
             "array": array,
             "shard": array.shards[1],
@@ -78,7 +78,7 @@ def test_a_failed_connection_is_retried_at_the_next_use(tmp_path):
             if other.name == "mcomp.secret":
                 shutil.copy(other, tmp_path)
         cluster = mcomp.connect(config)
-        file = shutil.copy(cluster.snapshot().path, tmp_path / "copy.mcs")
+        file = shutil.copy(cluster.snapshot(temporary=True).path, tmp_path / "copy.mcs")
         saved = cluster.open_snapshot(file)
         pickled = pickle.dumps([cluster.attach("array"), cluster, saved["array"], saved])
         del saved
@@ -168,7 +168,7 @@ def test_later_tasks_notice_that_their_array_has_ended():
         restored = used_pickle()
         check_fails(removed)
         check_fails(replaced)
-        command("restore", mcomp.snapshot().path)
+        command("restore", mcomp.snapshot(temporary=True).path)
         check_fails(restored, mcomp.Error)
         cluster.reconnect()
         check_fails(restored)
@@ -325,24 +325,12 @@ def test_a_loaded_model_says_how_to_find_its_resumed_table(tmp_path):
     path = tmp_path / "model.pkl"
     with mcomp.scratch(resume=tmp_path / "saved"):
         model = {"table": mcomp.put("table", DATA)}
-        with pytest.warns(RuntimeWarning, match=r"attach\(\) the array again after a resume"):
-            joblib.dump(model, path)
+        path.write_bytes(pickle.dumps(model))
     with mcomp.scratch(resume=tmp_path / "saved"):
         table = joblib.load(path)["table"]
         with pytest.raises(ValueError, match=r"resumed .* mcomp\.attach\(a\.name\)"):
             table[0]
         assert np.array_equal(mcomp.attach(table.name)[...], DATA)
-
-
-def test_a_dumped_array_is_a_reference_and_warns(array, name, tmp_path):
-    path = tmp_path / "model.pkl"
-    rows = mcomp.ragged.put(f"{name}-rows", list(DATA))
-    for table in array, array.to_dask(), mcomp.snapshot()[name], rows:
-        with pytest.warns(RuntimeWarning, match="only a reference"):
-            joblib.dump({"table": table}, path)
-        assert path.stat().st_size < DATA.nbytes / 4
-        assert np.array_equal(np.asarray(joblib.load(path)["table"][:]), DATA)
-    mcomp.remove(rows.name, recursive=True)
 
 
 def test_a_dumped_mapping_keeps_its_values(array, tmp_path):

@@ -3,7 +3,8 @@
 Arrays, snapshots and clusters are pickled by reference, so the receiver must find the same cluster
 or file again. Such pickles can be stored in a cluster or on disk, and they name the function or
 class that loads them. These loaders must therefore keep their module and name;
-tests/test_imports.py lists them.
+tests/test_imports.py lists them. We refuse to write new references to a file, wherever we can tell
+that from a send.
 
 A loader only stores the reference, and the object connects at its first use. Dask unpickles a
 task's arguments outside of the task, where an exception ends the worker, and also in its scheduler,
@@ -16,18 +17,16 @@ import contextlib
 import functools
 import os
 import stat
-import sys
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from types import FrameType
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from mcomp import _core
 from mcomp._client import Client, open_core
 from mcomp._default_client import default_client
 from mcomp._errors import Error, NotFoundError, make, warn
-from mcomp._libraries import dask_internals
+from mcomp._libraries import dask_internals, picklers
 
 Identity = tuple[str, ...]
 """How a pickle refers to a cluster: by its name, its `Cluster.config`, and optional addresses.
@@ -45,15 +44,6 @@ joblib is the caller, and add a checksum of the contents to the pickle.
 
 _MAX_ADDRESSES = 3
 """One live server is enough to learn of all others, and a pickle should stay small."""
-
-_SAVERS = {
-    "dump": "joblib.numpy_pickle",
-    "save": "torch.serialization",
-    "write_array": "numpy.lib.",
-    "_dump": "numpy.",
-    "to_pickle": "pandas.io.pickle",
-}
-"""The functions that pickle in order to save a file, each with a prefix of its module's name."""
 
 _SEEDS = "seeds:"
 
@@ -97,31 +87,30 @@ class PickledClient(Client):
         return opened
 
 
-def purpose() -> Literal["send", "save", "cache"]:
-    """Return whether the current pickle is for another process, a file, or `joblib.Memory`.
+def check_is_not_saved(name: str, copy: str) -> picklers.Purpose:
+    """Raise if a reference to `name` is about to be written to a file, or return its purpose.
 
-    An object can't ask who is pickling it, so we look at the callers.
+    The file would load as whatever the memory holds by then, or not at all. We can't write the
+    values instead, which might not fit on this machine. `copy` says what to save instead.
     """
-    is_for_file = False
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        function = frame.f_code.co_name
-        if function in _SAVERS:
-            is_for_file |= frame.f_globals.get("__name__", "").startswith(_SAVERS[function])
-        elif is_for_file and function == "dump_item":
-            return "cache"
-        frame = frame.f_back
-    return "save" if is_for_file else "send"
+    purpose = picklers.purpose()
+    if purpose in ("save", "dump"):
+        raise TypeError(
+            f"the file would get only a reference to {name!r}, and none of its values: "
+            f"save {copy}. To send the reference to another process, use pickle.dumps"
+        )
+    return purpose
 
 
-def warn_of_reference(name: str) -> None:
-    """Warn that a file gets none of an array's values, which might not fit on this machine."""
-    message = (
-        f"only a reference to {name!r} is being saved, which is useless once that array is gone: "
-        "to keep its values, save a copy such as a[:], or take a snapshot and attach() the array "
-        "again after a resume"
-    )
-    warn(RuntimeWarning(message))
+def check_array_is_not_saved(name: str) -> None:
+    """Like `check_is_not_saved`, for an array. Also warns if `joblib.Memory` is storing it."""
+    copy = "a copy such as a[...], or the compute() of an xarray or Dask object"
+    if check_is_not_saved(name, copy) == "cache":
+        message = (
+            f"only a reference to {name!r} is being cached, which is useless once that array is "
+            f"gone: to cache its values, return {copy}"
+        )
+        warn(RuntimeWarning(message))
 
 
 def new_token() -> bytes:

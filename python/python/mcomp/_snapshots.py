@@ -91,7 +91,7 @@ class Snapshot:  # numpydoc ignore=PR01
     Examples
     --------
     >>> _ = mcomp.put("sim/grid", np.arange(100))
-    >>> saved = mcomp.snapshot()
+    >>> saved = mcomp.snapshot(temporary=True)
     >>> list(saved)
     ['sim/grid']
     >>> saved["sim/grid"][10:13].tolist()
@@ -136,6 +136,7 @@ class Snapshot:  # numpydoc ignore=PR01
         return f"<mcomp.Snapshot {self.path!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        _pickles.check_is_not_saved(self.path, "copies such as saved.get(name), or saved.path")
         if self._client is default_client:
             identity = None
         else:
@@ -163,7 +164,7 @@ class Snapshot:  # numpydoc ignore=PR01
         >>> for name in ("sim/u", "other"):
         ...     _ = mcomp.create(name, 3)
         ...
-        >>> mcomp.snapshot().ls("sim/")
+        >>> mcomp.snapshot(temporary=True).ls("sim/")
         ['sim/u']
         """
         return self._dataset.names(prefix)
@@ -211,7 +212,7 @@ class Snapshot:  # numpydoc ignore=PR01
         Examples
         --------
         >>> mcomp.put("state", {"step": 7})
-        >>> mcomp.snapshot().get("state")
+        >>> mcomp.snapshot(temporary=True).get("state")
         {'step': 7}
         """
         allocation = self._dataset.find(name)
@@ -269,7 +270,7 @@ class Snapshot:  # numpydoc ignore=PR01
         Examples
         --------
         >>> grid = mcomp.put("sim/grid", np.arange(3))
-        >>> saved = mcomp.snapshot()
+        >>> saved = mcomp.snapshot(temporary=True)
         >>> grid[:] = 0
         >>> saved.restore("sim/", to="old/")
         ['old/grid']
@@ -285,13 +286,13 @@ class Snapshot:  # numpydoc ignore=PR01
             return dataset.restore(core, prefix, prefix if to is None else to, bar.update)
 
 
-def create(client: Client, keep: int | None, incremental: bool) -> Snapshot:
+def create(client: Client, keep: int | None, incremental: bool, temporary: bool) -> Snapshot:
     """Implement `Cluster.snapshot`."""
     if keep is not None and not 1 <= operator.index(keep) < 2**32:
         raise make("usage", f"invalid keep={keep}: pass a number from 1 to {2**32 - 1}, or None")
     core = client.core
     with contextlib.closing(_display.Bar("snapshot")) as bar:
-        created = _core.create_snapshot(core, keep, bool(incremental), bar.update)
+        created = _core.create_snapshot(core, keep, bool(incremental), bool(temporary), bar.update)
     if created.flaw is not None:
         warnings.warn(_core.printable(created.flaw), RuntimeWarning, stacklevel=3)
     files = _Unopened(created, core)

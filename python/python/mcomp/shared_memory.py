@@ -130,6 +130,7 @@ class SharedMemory:
         keep_alive.atexit = False
 
     def __reduce__(self) -> tuple[Any, ...]:
+        _pickles.check_is_not_saved(self._name, "a copy such as bytes(memory.buf)")
         identity = _pickles.identity_of(self._core)
         return _attach, (self.__class__, self._name, identity, *_pickles.token_nonce())
 
@@ -320,6 +321,7 @@ class ShareableList(Sequence[Any]):
         self._buf[entry : entry + _ENTRY.size] = _ENTRY.pack(offset, room, len(data), kind)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        _pickles.check_is_not_saved(self.shm.name, "a copy such as list(items)")
         identity = _pickles.identity_of(self.shm._core)
         return _attach, (self.__class__, self.shm.name, identity, *_pickles.token_nonce())
 

@@ -144,6 +144,7 @@ class Store(_Store):
     __hash__ = None  # type: ignore[assignment]
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        _pickles.check_is_not_saved(str(self), "a copy such as z[...] of each zarr array")
         hashed = {"_hashed": self._versions()} if protocol == _pickles.JOBLIB_PROTOCOL else {}
         return object.__new__, (type(self),), self.__dict__ | hashed
 

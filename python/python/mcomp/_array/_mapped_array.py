@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from mcomp import _core, _mapping_registry, _pickles
 from mcomp._client import reports_change
 from mcomp._errors import Error, NotFoundError, make
-from mcomp._libraries import dask_internals
+from mcomp._libraries import dask_internals, picklers
 from mcomp._storage._storage import Storage
 
 if TYPE_CHECKING:
@@ -102,6 +102,15 @@ class _Place(NamedTuple):
         """The cluster's name and configuration, without the addresses, which vary by sender."""
         return self.source._storage.to_reference().location[0][:2]
 
+    def reduce(self) -> tuple[Any, ...]:
+        """Pickle the view as a reference.
+
+        `pickle.dump` might write to a pipe, whose reader would take a copy for the shared memory,
+        so we raise. `joblib.Memory` gets the reference for the same reason.
+        """
+        _pickles.check_is_not_saved(self.source.name, "the view's copy()")
+        return _map_again, tuple(self)
+
     def map(self) -> MappedArray:
         """Map the view into this process.
 
@@ -162,13 +171,12 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         place = _place(self)
         if place is None:
             return np.asarray(self).__reduce__()
-        # A cache gets a reference, or the program would write to a private copy after a hit.
-        if _pickles.purpose() == "save":
+        if picklers.purpose() == "save":
             # We make a copy, because a system call can fail on mapped memory. Before protocol 5,
             # NumPy then makes another one.
             _core.check_copy(2 * self.nbytes, "save slices of the array, or take a snapshot()")
             return np.asarray, (np.array(self),)
-        return _map_again, tuple(place)
+        return place.reduce()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         if _place(self) is None:
@@ -242,11 +250,11 @@ class UnmappedView(_pickles.Placeholder):
         return f"<unmapped view of {self._place.source.name!r} shape={self.shape}>"
 
     def __reduce__(self) -> Any:
-        if self._view is not None or _pickles.purpose() == "save":
+        if self._view is not None or picklers.purpose() == "save":
             # Pickle the mapped array rather than `_place`, because the user might have made the
             # array read-only since we mapped it.
             return self._mapped().__reduce__()
-        return _map_again, tuple(self._place)
+        return self._place.reduce()
 
     def __dask_tokenize__(self) -> bytes:
         return _pickles.new_token()

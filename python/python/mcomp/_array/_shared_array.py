@@ -64,7 +64,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     same memory. Unpickling never fails, because the result only connects at its first use, and
     tries again at the next use if that fails. It uses the sender's path of mcomp.cfg if that file
     describes the same cluster, and otherwise its default cluster if that has the same name.
-    ``joblib.dump`` and ``torch.save`` also store a reference, and warn of that.
+    A file would get none of the values, so ``pickle.dump``, ``joblib.dump`` and ``torch.save``
+    raise `TypeError`: save ``a[...]`` instead.
 
     Because the contents can change, an array gives Dask a new token each time that it asks. For the
     same reason, ``joblib.hash`` includes a CRC-32 of the contents, which the servers compute for

@@ -30,7 +30,7 @@ from dask.array.core import getter, normalize_chunks, slices_from_chunks
 from numpy.typing import NDArray
 
 from mcomp import _pickles
-from mcomp._libraries import dask_internals
+from mcomp._libraries import dask_internals, picklers
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage, check_dims
@@ -91,8 +91,8 @@ class ChunkSource:
     check: Check | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if _pickles.purpose() != "send":
-            _pickles.warn_of_reference(_load(self.pickled).name)
+        if picklers.purpose() != "send":
+            _pickles.check_array_is_not_saved(_load(self.pickled).name)
         return ChunkSource, (self.pickled, self.chunk_bytes, self.hosts, self.copy, self.check)
 
     def __getitem__(self, index: Any) -> NDArray[Any]:

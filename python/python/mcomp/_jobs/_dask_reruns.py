@@ -193,7 +193,8 @@ class _Watcher(WorkerPlugin):
             return None
         file = _SmallFile()
         try:
-            cloudpickle.dump(self.worker.data[key], file)
+            # `cloudpickle.dump` would count as a save, which refuses references to arrays.
+            cloudpickle.Pickler(file).dump(self.worker.data[key])
         except Exception:
             # Pickling runs the user's code, which can raise anything.
             return None

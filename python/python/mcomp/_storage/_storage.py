@@ -345,8 +345,7 @@ class Storage:
         return facts
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        if _pickles.purpose() != "send":
-            _pickles.warn_of_reference(self.name)
+        _pickles.check_array_is_not_saved(self.name)
         return self._reduce_to_reference(protocol)
 
     def _reduce_to_reference(self, protocol: SupportsIndex) -> tuple[Any, ...]:

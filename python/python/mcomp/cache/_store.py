@@ -138,6 +138,7 @@ class Store:
         return store
 
     def __reduce__(self) -> tuple[Any, ...]:
+        _pickles.check_is_not_saved(self.name, "the cache's .dataset, and wrap it after loading")
         identity = _pickles.identity_of_client(self._client)
         return _unpickle, (identity, self.name, self._id, self.length, self._limit)
 

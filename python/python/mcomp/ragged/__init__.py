@@ -28,7 +28,7 @@ from typing import Any, Literal, NoReturn
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from mcomp import _client, _core, _display, _named_bytes
+from mcomp import _client, _core, _display, _named_bytes, _pickles
 from mcomp._array import _views
 from mcomp._array._shared_array import Array
 from mcomp._casts import _masks_and_units
@@ -151,6 +151,7 @@ class Ragged:  # numpydoc ignore=PR01
     __hash__ = object.__hash__
 
     def __reduce__(self) -> tuple[Any, ...]:
+        _pickles.check_is_not_saved(self.name, "a copy such as table[:]")
         return Ragged, (self._parts,)
 
     def __deepcopy__(self, memo: object) -> Any:
@@ -570,7 +571,7 @@ def attach(
     Examples
     --------
     >>> _ = mcomp.ragged.put("files", [b"GIF89a", b"%PDF"])
-    >>> saved = mcomp.open_snapshot(mcomp.snapshot().path)
+    >>> saved = mcomp.snapshot(temporary=True)
     >>> mcomp.ragged.attach("files", cluster=saved)[1]
     b'%PDF'
     """

@@ -162,6 +162,7 @@ def scratch(  # numpydoc ignore=GL08
     interface: str | None = ...,
     ports: str | None = ...,
     snapshots: str | os.PathLike[str] | None = ...,
+    remote_snapshots: bool | None = ...,
     resume: str | os.PathLike[str] | None = ...,
     every: str | float | None = ...,
     keep: int | None = ...,
@@ -180,6 +181,7 @@ def scratch(
     interface: str | None = None,
     ports: str | None = None,
     snapshots: str | os.PathLike[str] | None = None,
+    remote_snapshots: bool | None = None,
     resume: str | os.PathLike[str] | None = None,
     every: str | float | None = None,
     keep: int | None = None,
@@ -220,13 +222,14 @@ def scratch(
     name : str, optional
         Start your cluster of this name, or join it if it is running. Any other arguments that you
         pass must then agree with those of its start. Up to 64 ASCII letters, digits, dots,
-        underscores and hyphens. It excludes `on`, `workers` and `launcher`.
+        underscores and hyphens. It excludes `workers`, `launcher`, and any `on` but "here".
     replicas : {1, 3, 5}, default 1
         Number of copies of each block.
-    on : distributed.Client, "ray", "slurm", "torch", mpi4py.MPI.Comm or list of str, optional
+    on : distributed.Client, {"ray", "slurm", "torch", "here"}, MPI.Comm or list of str, optional
         Where to run the servers: on the machines of a Dask, Ray or Slurm job, on those of the ranks
         in PyTorch's default process group or in a communicator, or on a list of ssh hosts. Defaults
-        to this machine.
+        to this machine. One of several ranks must pass "here" for that, because the others won't
+        share its cluster.
     workers : distributed.Client or "ray", optional
         Workers that use the cluster without running its servers, so that they can come and go.
     launcher : str, optional
@@ -242,8 +245,9 @@ def scratch(
     snapshots : str or path-like, optional
         A folder for snapshots, which is kept afterwards. The cluster saves an exit snapshot there
         when it is closed, also on SIGTERM unless the program handles that signal. Closing raises
-        if that snapshot fails. By default, snapshots go to a temporary folder that is deleted with
-        the cluster.
+        if that snapshot fails. Without a folder, `mcomp.snapshot` needs ``temporary=True``.
+    remote_snapshots : bool, default False
+        Accept a `snapshots` folder that only the servers' machines see. It excludes `resume`.
     resume : str or path-like, optional
         A folder of snapshots to start from, or one file in it. This implies `snapshots`. The
         cluster loads the newest snapshot. If the job takes checkpoints and was interrupted, it
@@ -276,7 +280,8 @@ def scratch(
     ------
     ValueError
         If the arguments are invalid, for example with more replicas than servers, if they
-        contradict the running cluster of that name, or if the snapshot to resume from is damaged.
+        contradict the running cluster of that name, if the job's other ranks wouldn't share the
+        cluster, or if the snapshot to resume from is damaged.
     MemoryError
         If that snapshot doesn't fit the machines.
     ConnectionError
@@ -285,8 +290,8 @@ def scratch(
     Warns
     -----
     RuntimeWarning
-        If the cluster would be private to one of several ranks, or hides the cluster of the command
-        ``mcomp scratch``. Later, if a periodic snapshot fails.
+        If the cluster hides that of the command ``mcomp scratch``. Later, if a periodic snapshot
+        fails.
 
     Notes
     -----
@@ -311,6 +316,7 @@ def scratch(
         "interface": interface,
         "ports": ports,
         "snapshots": snapshots,
+        "remote_snapshots": remote_snapshots,
         "resume": resume,
         "every": every,
         "keep": keep,

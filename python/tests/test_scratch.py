@@ -264,15 +264,14 @@ os.read(int(sys.argv[1]), 1)
 def test_a_signal_for_a_checkpoint_ends_no_process(is_command):
     """Slurm sends it to all processes of a step."""
     job = """
-import os, signal, warnings, mcomp
-warnings.filterwarnings("ignore", "this snapshot will be deleted")
+import os, signal, mcomp
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 if "MCOMP_CONFIG" not in os.environ:
     mcomp.scratch(1, "1MiB")
 mcomp.put("state", b"kept")
 print(flush=True)
 input()
-print(mcomp.snapshot().get("state"))
+print(mcomp.snapshot(temporary=True).get("state"))
 """
     line = [
         *([*SCRATCH, "--"] if is_command else ["env", "-u", "MCOMP_CONFIG"]),
@@ -607,36 +606,6 @@ def test_a_script_is_warned_when_a_second_cluster_hides_its_arrays():
         assert mcomp.ls() == ["hidden"]
 
 
-STARTS_IN_CHILD_AND_PARENT = """
-import mcomp, multiprocessing
-def start():
-    mcomp.scratch(1, "1MiB").close()
-child = multiprocessing.get_context("fork").Process(target=start)
-child.start()
-child.join()
-start()
-"""
-
-
-@pytest.mark.parametrize(
-    ("variables", "warnings"),
-    [
-        ({"WORLD_SIZE": "2"}, 1),
-        ({"PMI_SIZE": "2"}, 1),
-        ({"SLURM_STEP_NUM_TASKS": "2"}, 1),
-        ({"WORLD_SIZE": "1"}, 0),
-        # The script of a batch job is no rank.
-        ({"SLURM_NTASKS": "2", "SLURM_PROCID": "0"}, 0),
-    ],
-)
-def test_a_rank_is_warned_of_a_private_cluster_but_its_worker_is_not(variables, warnings):
-    line = [sys.executable, "-c", STARTS_IN_CHILD_AND_PARENT]
-    env = os.environ | variables
-    env.pop("MCOMP_CONFIG")
-    ended = subprocess.run(line, env=env, capture_output=True, text=True, check=True)
-    assert ended.stderr.count("RuntimeWarning: this process is one of 2 ranks") == warnings
-
-
 def test_a_job_of_the_command_is_warned_of_a_private_cluster():
     line = [*SCRATCH, "--", sys.executable, "-c", "import mcomp; mcomp.scratch(1, '1MiB')"]
     ended = subprocess.run(line, capture_output=True, text=True, check=True)
@@ -701,7 +670,7 @@ def test_snapshots_can_be_left_uncompressed():
     for compress in True, False:
         with mcomp.scratch(1, "1MiB", compress=compress):
             mcomp.put("ones", np.ones(500_000, "u1"))
-            sizes[compress] = os.path.getsize(mcomp.snapshot().path)
+            sizes[compress] = os.path.getsize(mcomp.snapshot(temporary=True).path)
     assert sizes[True] < 50_000 < 500_000 < sizes[False]
 
 
@@ -741,7 +710,7 @@ def test_two_workers_of_dask_fill_an_array(cluster, client):
             ]
         )
         assert client.submit(np.sum, rows).result() == 45
-        saved = mcomp.snapshot()
+        saved = mcomp.snapshot(temporary=True)
         assert client.submit(np.sum, saved["rows"]).result() == 45
     assert not remains(own.config)
     assert defaults_of_workers(client) == {(cluster.name, cluster.config)}

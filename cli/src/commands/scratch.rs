@@ -38,13 +38,16 @@ pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> 
     if args.list {
         return list(globals);
     }
+    if !args.allows_ranks() {
+        scratch::ranks::refuse_if_unshared(args.name.is_some())?;
+    }
     let show_progress: Option<ShowProgress> = match args.owner {
         Some(_) => Some(scratch::send_progress),
         None => globals.shows_progress().then_some(show_step),
     };
     let options = ScratchOptions {
+        on: args.machines(),
         name: args.name,
-        on: args.on,
         launcher: args.launcher,
         owner_machines: args.machine,
         owner_config: args.owner_config,
@@ -56,6 +59,7 @@ pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> 
         size: args.size,
         replicas: args.replicas,
         snapshots: args.snapshots,
+        remote_snapshots: args.remote_snapshots,
         resume: args.resume,
         every: args.every,
         keep: args.keep,

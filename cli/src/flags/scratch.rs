@@ -13,7 +13,7 @@ use mcomp_launch::scratch::{Machines, PortRange};
 use super::install::EncryptionFlag;
 use super::value;
 
-const OPTIONS_OF_START: [&str; 15] = [
+const OPTIONS_OF_START: [&str; 16] = [
     "name",
     "on",
     "launcher",
@@ -23,6 +23,7 @@ const OPTIONS_OF_START: [&str; 15] = [
     "size",
     "replicas",
     "snapshots",
+    "remote_snapshots",
     "resume",
     "every",
     "keep",
@@ -44,6 +45,9 @@ machines.
 
 --on slurm works inside sbatch or salloc. Other hosts must accept ssh without a prompt, or be \
 reachable through --launcher, and have mcomp at the same path or on their PATH.
+
+Run srun, mpiexec or torchrun under this command, so that their ranks share the cluster. As one of \
+several ranks, the command fails unless you pass --on here, or --name on a single machine.
 
 With --snapshots or --resume, an exit snapshot is saved after COMMAND has exited, also if the job \
 was cancelled or preempted. If that fails, as on a full disk, the cluster keeps its memory and \
@@ -75,10 +79,10 @@ pub(crate) struct ScratchArgs {
     /// Stop your cluster of this name, and wait until it has saved and cleaned up
     #[arg(long, value_name = "NAME", conflicts_with_all = OPTIONS_OF_START)]
     pub(crate) stop: Option<Name>,
-    /// `slurm` for the nodes of the current job, or a comma-separated list of ssh hosts [default:
-    /// this machine]
+    /// `slurm` for the nodes of the current job, a comma-separated list of ssh hosts, or `here` for
+    /// this machine even if other ranks run this command too [default: this machine]
     #[arg(long, value_name = "MACHINES", value_parser = machines)]
-    pub(crate) on: Option<Machines>,
+    on: Option<On>,
     /// Reach the hosts with `COMMAND HOST /bin/sh` instead of ssh; `{host}` puts the host elsewhere
     /// in COMMAND, which must forward its stdin
     #[arg(long, value_name = "COMMAND")]
@@ -103,6 +107,9 @@ pub(crate) struct ScratchArgs {
     /// Keep snapshots in this folder, which outlives the cluster [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
+    /// Accept a --snapshots folder that only the servers' machines see
+    #[arg(long)]
+    pub(crate) remote_snapshots: bool,
     /// Start from this snapshot file, or from a snapshot in this folder if it has any; sets
     /// $MCOMP_RESUMED, and implies --snapshots for that folder
     #[arg(long, value_name = "PATH")]
@@ -171,13 +178,41 @@ pub(crate) struct ScratchArgs {
     pub(crate) host: Option<String>,
 }
 
+impl ScratchArgs {
+    /// Returns the machines that `--on` lists, or `None` for this machine.
+    pub(crate) fn machines(&self) -> Option<Machines> {
+        match &self.on {
+            Some(On::Machines(machines)) => Some(machines.clone()),
+            Some(On::Here) | None => None,
+        }
+    }
+
+    /// Returns whether a rank is allowed to run this, even if the others won't share its cluster.
+    pub(crate) fn allows_ranks(&self) -> bool {
+        // The owner, a Python program, has decided that already, and so has whoever has started a
+        // named cluster's controller.
+        let is_decided = self.owner.is_some() || self.controller;
+        let starts_nothing = self.stop.is_some() || self.join;
+        is_decided || starts_nothing || self.on == Some(On::Here)
+    }
+}
+
+/// The value of `--on`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum On {
+    /// This machine, as by default, but also for one of several ranks.
+    Here,
+    Machines(Machines),
+}
+
 /// Parses `--on`. A trailing comma forces the value to be read as a host list, so `slurm,` means an
 /// ssh host named "slurm".
 // A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error
-fn machines(text: &str) -> Result<Machines, String> {
+fn machines(text: &str) -> Result<On, String> {
     match text {
-        "slurm" => return Ok(Machines::Slurm),
+        "here" => return Ok(On::Here),
+        "slurm" => return Ok(On::Machines(Machines::Slurm)),
         "dask" | "ray" => {
             return Err(format!(
                 "{text} needs Python: call mcomp.scratch(on=...) there"
@@ -196,7 +231,7 @@ fn machines(text: &str) -> Result<Machines, String> {
             hosts.push(host.to_owned());
         }
     }
-    Ok(Machines::Hosts(hosts))
+    Ok(On::Machines(Machines::Hosts(hosts)))
 }
 
 /// Parses `--size`. Less than a block is most likely a number whose unit was forgotten.
@@ -221,11 +256,11 @@ mod tests {
     fn hosts_count_once_and_are_never_options() {
         assert_eq!(
             machines("b,a,b"),
-            Ok(Machines::Hosts(vec!["b".into(), "a".into()]))
+            Ok(On::Machines(Machines::Hosts(vec!["b".into(), "a".into()])))
         );
         assert_eq!(
             machines("slurm,"),
-            Ok(Machines::Hosts(vec!["slurm".into()]))
+            Ok(On::Machines(Machines::Hosts(vec!["slurm".into()])))
         );
         for wrong in ["", ",", "a,,b", "-oProxyCommand=x", "a b", "ray"] {
             assert!(machines(wrong).is_err(), "{wrong}");

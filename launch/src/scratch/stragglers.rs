@@ -126,12 +126,12 @@ impl Stragglers {
 
 /// Reads `/proc/PID/NAME`. Returns no bytes if the process has exited or we aren't allowed to read
 /// the file.
-fn proc_file(pid: impl ToString, name: &str) -> Vec<u8> {
+pub(super) fn proc_file(pid: impl ToString, name: &str) -> Vec<u8> {
     fs::read(Path::new("/proc").join(pid.to_string()).join(name)).unwrap_or_default()
 }
 
 /// Returns the ID of the parent of process `pid`, or `None` if that process has exited.
-fn parent_of(pid: u32) -> Option<i32> {
+pub(super) fn parent_of(pid: u32) -> Option<i32> {
     let status = proc_file(pid, "status");
     let status = String::from_utf8_lossy(&status);
     let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import multiprocessing
-import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -13,15 +11,8 @@ from typing import Any
 
 from mcomp._errors import make
 from mcomp._jobs import _addresses
+from mcomp._jobs._ranks import torch_distributed
 from mcomp._libraries import torch_internals
-
-_SIZE_VARIABLES = (
-    "WORLD_SIZE",
-    "OMPI_COMM_WORLD_SIZE",
-    "PMI_SIZE",
-    "SLURM_STEP_NUM_TASKS",
-)
-"""Where torchrun, Open MPI, MPICH and srun put the number of ranks, innermost launcher first."""
 
 _HEARTBEAT = "mcomp/heartbeat"
 
@@ -113,12 +104,12 @@ class _TorchGroup(Group):
     """Talks through the default process group's key-value store.
 
     The group's own collectives would need a GPU under NCCL, and would pick GPU 0 on all ranks if
-    the program has not chosen a device yet. Each key has one reader, which deletes it, so the
-    cluster's secret doesn't stay in the store, and the next step can use the same keys.
+    the program has not chosen a device yet. Each key has one reader, which deletes it, so that
+    the next step can use the same keys. Anyone who reaches the store's port can read the values.
     """
 
     def __init__(self) -> None:
-        distributed = _torch_distributed()
+        distributed = torch_distributed()
         if distributed is None:
             raise make(
                 "usage",
@@ -129,9 +120,6 @@ class _TorchGroup(Group):
         innermost = self._store
         while isinstance(innermost, distributed.PrefixStore):
             innermost = innermost.underlying_store
-        if isinstance(innermost, distributed.FileStore):
-            # This store only appends, so the secret stays in its file until the job ends.
-            os.chmod(innermost.path, 0o600)
         # This is $MASTER_ADDR, unless the program has chosen another rendezvous.
         self._store_hosts = [innermost.host] if isinstance(innermost, distributed.TCPStore) else []
         self.rank = distributed.get_rank()
@@ -184,14 +172,6 @@ class _TorchGroup(Group):
         return value
 
 
-def _torch_distributed() -> Any:
-    """Return the module torch.distributed, or None if this process has no process group."""
-    distributed = sys.modules.get("torch.distributed")
-    if distributed is not None and distributed.is_available() and distributed.is_initialized():
-        return distributed
-    return None
-
-
 def group_of(on: Any) -> Group | None:
     """Return the ranks that the `on` argument of `mcomp.scratch` names, if it names any."""
     if isinstance(on, str) and on == "torch":
@@ -199,19 +179,3 @@ def group_of(on: Any) -> Group | None:
     if isinstance(on, getattr(sys.modules.get("mpi4py.MPI"), "Comm", ())):
         return _MpiGroup(on)
     return None
-
-
-def count_ranks() -> int:
-    """Return the size of the job of which this process is a rank, or 1 if it is no rank."""
-    # Workers inherit their rank's environment, and forked ones also its process group.
-    data = sys.modules.get("torch.utils.data")
-    if data is not None and data.get_worker_info() is not None:
-        return 1
-    if (distributed := _torch_distributed()) is not None:
-        return distributed.get_world_size()
-    if multiprocessing.parent_process() is not None:
-        return 1
-    for name in _SIZE_VARIABLES:
-        if os.getenv(name, "").isdecimal():
-            return int(os.environ[name])
-    return 1

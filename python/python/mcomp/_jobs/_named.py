@@ -16,6 +16,7 @@ from mcomp import _core, _mapping_registry
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error
+from mcomp._jobs import _ranks
 
 _defaults: list[Named] = []
 """The clients from `mcomp.scratch` that are still open, oldest first."""
@@ -23,6 +24,10 @@ _defaults: list[Named] = []
 
 def scratch(name: str, given: dict[str, Any]) -> Named:
     """Implement `mcomp.scratch` with a name. `given` has the other arguments that aren't None."""
+    if _ranks.is_here(given.get("on")):
+        given = {key: value for key, value in given.items() if key != "on"}
+    else:
+        _ranks.refuse_named()
     entry = _find(name, given) or _run(_flags_of_start(name, given), "config")
     # A cell or a task that runs again must not leave another client behind each time.
     previous = _defaults[-1] if _defaults else None

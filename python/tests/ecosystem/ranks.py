@@ -16,6 +16,7 @@ from unittest import mock
 
 import mcomp
 import numpy as np
+from mcomp._core import Recipient
 
 warnings.filterwarnings("error", "this p", RuntimeWarning)
 
@@ -109,6 +110,12 @@ def is_running(pid):
         return False
 
 
+class WrongRecipient:
+    def __init__(self):
+        self.public_key = Recipient().public_key
+        self.open = Recipient().open
+
+
 def fail_to_start():
     comm = world()
     is_last = comm.rank == comm.size - 1
@@ -125,6 +132,9 @@ def fail_to_start():
         mcomp._command.path = lambda: "/missing/mcomp"
     errors.append(error_of(on=comm))
     mcomp._command.path = path
+    # The last rank receives a launch spec that it cannot decrypt.
+    with mock.patch("mcomp._jobs._on_ranks.Recipient", WrongRecipient if is_last else Recipient):
+        errors.append(error_of(on=comm))
     errors.append(error_of(on=comm))
     record(f"rank{comm.rank}", errors)
 
@@ -171,13 +181,24 @@ def compute_until_told():
         record("rank0", os.getpid())
 
 
+def start_without_showing_keys(dist):
+    """Any user can read PyTorch's store, so neither a key nor a token must enter it."""
+    store = mock.Mock(wraps=dist.distributed_c10d._get_default_store())
+    store.timeout = dist.default_pg_timeout
+    with mock.patch.object(dist.distributed_c10d, "_get_default_store", return_value=store):
+        cluster = mcomp.scratch(on="torch", size="1MiB", resume="saved")
+    assert store.set.called
+    assert not re.search("[0-9a-f]{64}", str(store.set.mock_calls))
+    return cluster
+
+
 def fail_under_srun():
     """The rank in the second argument fails, while the other one waits."""
     import torch.distributed as dist
 
     rank = int(os.environ["SLURM_PROCID"])
     dist.init_process_group("gloo", "tcp://m0:29500", rank=rank, world_size=2)
-    with mcomp.scratch(on="torch", size="1MiB", resume="saved") as cluster:
+    with start_without_showing_keys(dist) as cluster:
         create_table(cluster, rank, dist.barrier).add_at(..., 1)
         dist.barrier()
         if rank == int(sys.argv[2]):
@@ -186,7 +207,7 @@ def fail_under_srun():
 
 
 def start_in_a_worker(rows):
-    """A DataLoader worker is no rank, so it gets no warning."""
+    """A DataLoader worker is no rank, so it isn't refused."""
     mcomp.scratch(1, "1MiB").close()
     return np.array(rows)
 
@@ -205,14 +226,7 @@ def train_with_torch():
     assert len(list(DataLoader([1], num_workers=1, collate_fn=start_in_a_worker))) == 1
     assert "keep=0" in error_of(on="torch", keep=1 - rank)
 
-    store = mock.Mock(wraps=dist.distributed_c10d._get_default_store())
-    store.timeout = dist.default_pg_timeout
-    with mock.patch.object(dist.distributed_c10d, "_get_default_store", return_value=store):
-        cluster = mcomp.scratch(on="torch", size="1MiB", resume="saved")
-    with cluster:
-        # Any user can read the store, so on one machine neither a key nor a token must enter it.
-        assert store.set.called
-        assert not re.search("[0-9a-f]{64}", str(store.set.mock_calls))
+    with start_without_showing_keys(dist) as cluster:
         dist.destroy_process_group()
         table = create_table(cluster, rank, lambda: mcomp.barrier("created", 2))
         child = os.fork()

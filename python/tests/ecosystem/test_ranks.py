@@ -3,6 +3,7 @@
 import ast
 import contextlib
 import functools
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -116,15 +117,16 @@ def fail_to_start():
 
 def test_a_failed_start_raises_on_all_ranks():
     for rank, errors in enumerate(run_in_lab(fail_to_start)):
-        invalid, different, replicas, size, private, daemon, retry = errors
+        invalid, different, replicas, size, private, daemon, sealed, retry = errors
         assert "pass True or False" in invalid
         assert invalid.startswith("TypeError") if rank == 2 else "on rank 2" in invalid
         assert "rank 2 calls mcomp.scratch(servers=3" in different
         assert "replicas" in replicas
         assert "more memory" in size
-        assert private.startswith("RuntimeWarning: this process is one of 3 ranks")
+        assert private.startswith("UsageError: this process is one of 3 ranks")
         assert "did not start on m1" in daemon
         assert "/missing/mcomp" in daemon
+        assert "rank 2 cannot decrypt its launch spec" in sealed
         assert retry == "no error"
 
 
@@ -259,6 +261,36 @@ def fail_a_rank_under_srun():
 
 def test_a_rank_that_fails_under_srun_has_the_cluster_saved_first():
     run_in_lab(fail_a_rank_under_srun)
+
+
+def start_private_clusters_under_slurm():
+    schedulers.create_user()
+    schedulers.start_slurm_daemons(nodes=2)
+    (HOME / "job").write_text(
+        f"#!/bin/sh\n{' '.join(schedulers.SCRATCH)} -- echo $SLURM_STEP_NUM_TASKS\n"
+    )
+
+    def srun(*words, stream=subprocess.DEVNULL):
+        line = as_user(2, "srun", "--ntasks=2", *words)
+        subprocess.run(line, stdin=stream, stdout=stream, timeout=JOB_TIMEOUT_S, check=False)
+
+    with schedulers.logs_on_failure():
+        # A batch script inherits the variables of the rank that submits it.
+        submit = 'test "$SLURM_PROCID" = 1 || sbatch --wait --ntasks=2 --output=said job'
+        srun("sh", "-c", submit)
+        assert (HOME / "said").read_text() == "2\n"
+
+        # Only the first of these shells gets the terminal, but it can start real ranks.
+        keyboard, terminal = os.openpty()
+        with open(keyboard), open(terminal):
+            typed = "test -t 0 || exit 0; sh job >typed 2>&1; srun --overlap sh job >nested 2>&1"
+            srun("--pty", "sh", "-c", typed, stream=terminal)
+        assert (HOME / "typed").read_text() == "2\n"
+        assert (HOME / "nested").read_text().count("one of 2 ranks") == 2
+
+
+def test_under_slurm_only_ranks_are_refused_a_private_cluster():
+    run_in_lab(start_private_clusters_under_slurm)
 
 
 def train_with_torchrun():

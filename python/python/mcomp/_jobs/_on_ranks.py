@@ -8,6 +8,7 @@ others, and after MPI or the process group has shut down.
 from __future__ import annotations
 
 import atexit
+import base64
 import contextlib
 import hmac
 import os
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from mcomp._client import open_core
+from mcomp._core import Recipient, seal
 from mcomp._display import log
 from mcomp._errors import Error, make
 from mcomp._jobs import _addresses, _proxy
@@ -36,6 +38,10 @@ _FAILED_EXIT_TIMEOUT = 2
 
 _LAUNCHER_CHECK_INTERVAL = 0.5
 """Seconds between two checks that torchrun is still running."""
+
+_TAMPERING_ADVICE = (
+    "start the job again, and let nobody else write to the ranks' channel, such as PyTorch's store"
+)
 
 _connected: list[RankController] = []
 """This process's open connections to proxies."""
@@ -81,6 +87,7 @@ class _Launch:
         self._describe = describe
         self._ports = ports
         self._stack = stack
+        self._recipient = Recipient()
 
     def introduce(self) -> dict[str, Any]:
         arguments, self._flags = self._describe()
@@ -94,13 +101,14 @@ class _Launch:
             "address": self._group.own_address(),
             "machine": f"{host} {boot} {os.stat('/dev/shm').st_dev}",
             "cpus": list(os.sched_getaffinity(0)),
+            "public_key": base64.b64encode(self._recipient.public_key).decode(),
         }
 
     def start_controller(self, ranks: list[dict[str, Any]]) -> list[dict[str, Any] | None]:
         """Return a plan for the first rank on each machine, which starts the node daemon there.
 
-        The other ranks get None, because a plan contains the secret, and strangers might be able to
-        read the job's messages.
+        The other ranks get None. A plan's launch spec contains the secret, and strangers might be
+        able to read the job's messages, so we encrypt it for that rank's temporary key.
         """
         by_machine: dict[str, dict[str, Any]] = {}
         for number, rank in enumerate(ranks):
@@ -130,7 +138,11 @@ class _Launch:
             proxy = [sys.executable, "-P", "-S", _proxy.__file__]
             self._adopt(RankController(*spawn_controller(flags, proxy)))
         launch_spec = self.controller.receive("launch_spec")["launch_spec"]
-        plans = {machine["rank"]: {**machine, "launch_spec": launch_spec} for machine in machines}
+        plans = {}
+        for machine in machines:
+            number = machine["rank"]
+            sealed = _seal_launch_spec(launch_spec, ranks[number]["public_key"], number)
+            plans[number] = {**machine, "launch_spec": sealed}
         return [plans.get(rank) for rank in range(len(ranks))]
 
     def start_node_daemon(self, plan: dict[str, Any] | None) -> str | None:
@@ -140,10 +152,17 @@ class _Launch:
         host = plan["address"] or _addresses.towards(plan["peers"]) or plan["host"]
         try:
             with _running_on(plan["cpus"]):
-                return LaunchSpec(plan["launch_spec"]).start_node_daemon(host)
-        except OSError as error:
+                return self._open_launch_spec(plan["launch_spec"]).start_node_daemon(host)
+        except (OSError, ValueError) as error:
             # The controller must still connect to the other node daemons, to stop them.
             return f"{type(error).__name__}: {error}"
+
+    def _open_launch_spec(self, sealed: str) -> LaunchSpec:
+        try:
+            return LaunchSpec(self._recipient.open(base64.b64decode(sealed)).decode())
+        except ValueError as error:
+            problem = f"rank {self._group.rank} cannot decrypt its launch spec ({error})"
+            raise ValueError(f"{problem}: {_TAMPERING_ADVICE}") from None
 
     def await_cluster(self, outputs: list[str | None]) -> list[dict[str, Any]]:
         """Return what the ranks need in order to join the running cluster."""
@@ -187,6 +206,14 @@ class _Launch:
     def _adopt(self, controller: RankController) -> None:
         self.controller = controller
         self._stack.callback(self.controller.close)
+
+
+def _seal_launch_spec(launch_spec: str, public_key: str, rank: int) -> str:
+    try:
+        return base64.b64encode(seal(base64.b64decode(public_key), launch_spec.encode())).decode()
+    except ValueError as error:
+        problem = f"cannot encrypt the launch spec for the key of rank {rank} ({error})"
+        raise make("unavailable", f"{problem}: {_TAMPERING_ADVICE}") from None
 
 
 def _proxy_token(config: str) -> str:

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use mcomp_net::private::UnsafeFile;
+
 /// Minimum length of an access token, in bytes.
 pub(crate) const TOKEN_LEN_MIN: usize = 16;
 
@@ -25,7 +27,7 @@ pub enum GatewayError {
     /// which to authenticate HTTP clients.
     #[error(
         "the gateway cannot listen on {address} without a token, because it is not a loopback \
-         address: write a token to a file, and add --token-file FILE"
+         address: write a token to a private file, and add --token-file FILE"
     )]
     NoToken {
         /// The requested listen address.
@@ -46,6 +48,14 @@ pub enum GatewayError {
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
+    },
+    /// The token file is not a private, regular file of a plausible size.
+    #[error("cannot use the token file {}: {why}", .path.display())]
+    UnsafeToken {
+        /// Path of the token file.
+        path: PathBuf,
+        /// What is wrong with the file.
+        why: UnsafeFile,
     },
     /// The token in the token file is too short or contains whitespace.
     #[error(

@@ -62,6 +62,7 @@ use problem::Problem;
 
 /// How long we pause after `accept` fails, for example because we ran out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// How long shutdown waits for the requests in progress. If some are still running then, we close
 /// their sockets and wait this long again for their threads to exit.
@@ -113,9 +114,6 @@ impl Gateway {
         options: GatewayOptions,
     ) -> Result<Gateway, GatewayError> {
         let token = options.token_file.as_deref().map(read_token).transpose()?;
-        if let Some(path) = &options.token_file {
-            warn_if_exposed(path);
-        }
         let listener = Arc::new(listen(
             options.listen,
             &options.listeners,
@@ -211,12 +209,17 @@ fn listen(
     }
 }
 
-/// Reads and validates the bearer token in a token file, and returns its hash.
+/// Reads and validates the bearer token in a token file, and returns its hash. The token opens all
+/// memory, so its file must be as private as the cluster's secret.
 fn read_token(path: &Path) -> Result<blake3::Hash, GatewayError> {
-    let text = std::fs::read_to_string(path).map_err(|source| GatewayError::ReadToken {
-        path: path.to_owned(),
-        source,
+    let bytes = private::read(path, TOKEN_FILE_BYTES_MAX).map_err(|error| {
+        let path = path.to_owned();
+        match error {
+            UnsafeFile::Io(source) => GatewayError::ReadToken { path, source },
+            why => GatewayError::UnsafeToken { path, why },
+        }
     })?;
+    let text = str::from_utf8(&bytes).unwrap_or_default();
     let token = text.trim();
     if token.len() < TOKEN_LEN_MIN || token.contains(char::is_whitespace) {
         return Err(GatewayError::InvalidToken {
@@ -224,16 +227,6 @@ fn read_token(path: &Path) -> Result<blake3::Hash, GatewayError> {
         });
     }
     Ok(blake3::hash(token.as_bytes()))
-}
-
-/// Logs a warning if other users can read or replace the token file. This isn't an error, because
-/// container runtimes commonly mount secrets with such permissions.
-fn warn_if_exposed(path: &Path) {
-    if let Err(why @ (UnsafeFile::Exposed { .. } | UnsafeFile::Foreign { .. })) =
-        private::read(path, 0)
-    {
-        tracing::warn!("the token file {} is not private: {why}", path.display());
-    }
 }
 
 fn accept(listener: &Listener, context: &Arc<GatewayContext>) {

@@ -10,8 +10,10 @@ mod memory;
 /// Registers, also with many writers of one.
 mod registers;
 
+use std::fs::Permissions;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 
 use mcomp_net::auth::Keyring;
@@ -421,6 +423,14 @@ fn public_addresses_need_a_secret_and_a_token() {
     assert!(response.contains("--token-file"), "{response}");
     let file = cluster.dir.path().join("token");
     let token = file.to_str().expect("a plain path");
+    std::fs::write(&file, "a-word-of-some-length\n").expect("a file");
+    std::fs::set_permissions(&file, Permissions::from_mode(0o644)).expect("a mode");
+    let response = rejection(
+        &cluster,
+        &["--listen", "127.0.0.1:0", "--token-file", token],
+    );
+    assert!(response.contains("it has mode 0644"), "{response}");
+    std::fs::set_permissions(&file, Permissions::from_mode(0o600)).expect("a mode");
     std::fs::write(&file, "short\n").expect("a file");
     let response = rejection(
         &cluster,

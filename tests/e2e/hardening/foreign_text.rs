@@ -128,11 +128,11 @@ fn names_of_files_are_escaped_in_errors_and_logs() {
             "label",
         );
     }
-    // The log has the path of a token that others can read, and of one that has disappeared.
+    // The log has the path of a token that has disappeared.
     let log = cluster.dir.path().join("log");
     for format in ["text", "json"] {
         fs::write(&file, "a-word-of-some-length").expect("a token");
-        fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("a mode");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("a mode");
         let flags = [
             "--log-format",
             format,
@@ -150,7 +150,6 @@ fn names_of_files_are_escaped_in_errors_and_logs() {
         wait_until("the rejection is logged", || {
             String::from_utf8_lossy(&logged()).contains("reload rejected")
         });
-        assert!(String::from_utf8_lossy(&logged()).contains("is not private: it has mode 0644"));
         assert_harmless(
             &Output {
                 status: Default::default(),

@@ -311,7 +311,10 @@ fn buttons_need_permission_the_own_page_and_the_token() {
     Gateway::start(&cluster, &["--no-page"])
         .get("/")
         .assert_problem(404, "not_found");
-    std::fs::write(cluster.dir.path().join("token"), "a-word-of-some-length").expect("a file");
+    let token = cluster.dir.path().join("token");
+    std::fs::write(&token, "a-word-of-some-length").expect("a file");
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+    std::fs::set_permissions(&token, private).expect("a mode");
     let locked = Gateway::start(&cluster, &["--allow", "snapshots", "--token-file", "token"]);
     post(&locked, JSON, snapshot).assert_problem(401, "denied");
 

@@ -42,7 +42,7 @@ pub use server_line::SegmentOrigin;
 
 pub(crate) use child::{LaunchError, wait_for_exit};
 pub(crate) use embedded::run_servers;
-pub(crate) use events::{Events, ProcessEvent};
+pub(crate) use events::{Events, ProcessEvent, RECEIVE_TIMEOUT};
 pub(crate) use respawn::RespawnReport;
 pub(crate) use wait_ready::wait_for_servers;
 
@@ -175,7 +175,7 @@ fn launch(config: &Config, child_flags: &[OsString], messages: Messages) -> Resu
         program,
         flags,
         messages,
-        ignores_job_signals: false,
+        is_scratch: false,
         stop_timeout: STOP_TIMEOUT.get(),
     })
 }

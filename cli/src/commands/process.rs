@@ -64,7 +64,7 @@ pub(crate) struct StopSignals {
     /// which processes stop.
     is_supervised: bool,
     /// Whether closing the terminal should stop the process. This is true if it was started on a
-    /// terminal, without `nohup`.
+    /// terminal, without `nohup`, and its parent doesn't decide when it stops.
     stops_with_terminal: bool,
 }
 
@@ -93,7 +93,8 @@ impl StopSignals {
     /// Starts catching SIGHUP, SIGINT and SIGTERM. If `--die-with` was given, also asks the kernel
     /// to send us a stop signal when our parent exits.
     pub(crate) fn catch(parent: ParentFlag) -> anyhow::Result<StopSignals> {
-        let stops_with_terminal = stop_signals().contains(&SIGHUP) && has_terminal();
+        let stops_with_terminal =
+            !parent.ignore_job_signals && stop_signals().contains(&SIGHUP) && has_terminal();
         let mut stop_signal = Signal::TERM;
         let mut numbers = vec![SIGHUP, SIGINT, SIGTERM];
         if parent.ignore_job_signals {
@@ -108,8 +109,8 @@ impl StopSignals {
         let is_patient = Arc::new(AtomicBool::new(false));
         let has_no_timeout = Arc::clone(&is_patient);
         let handler = move |Caught { signal, .. }| {
-            // A batch scheduler sends these signals to every process of a job. If our parent has
-            // asked for it, we ignore them and keep running until the parent stops us.
+            // Batch schedulers and systemd send these signals to every process of a job. If our
+            // parent has asked for it, we ignore them and keep running until the parent stops us.
             if parent.ignore_job_signals && [SIGINT, SIGTERM].contains(&signal) {
                 return Response::Handled;
             }

@@ -38,7 +38,7 @@ pub(crate) fn run_servers(
     let timeout = ready_timeout(&processes);
     let messages = Arc::new(Mutex::new(Vec::new()));
     let launch = Launch {
-        ignores_job_signals: true,
+        is_scratch: true,
         ..launch(config, child_flags, Messages::Stored(Arc::clone(&messages)))?
     };
     let mut supervisor = Supervisor::new(events, launch);

@@ -16,10 +16,10 @@ use crate::interrupt::{self, Caught, Guard, Response};
 /// How long the main thread has to take a signal from the event channel. After that we assume that
 /// it is stuck, for example writing to a full pipe, and terminate the process. Our child processes
 /// then stop by themselves.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The signal with which a supervisor stops children that ignore SIGTERM and SIGINT. We chose one
-/// that no batch system sends to a job.
+/// The signal with which a supervisor stops its children, which ignore SIGTERM and SIGINT. We chose
+/// one that no batch system sends to a job.
 pub const PRIVATE_STOP_SIGNAL: Signal = Signal::POWER;
 
 /// Returns the signals that request a graceful shutdown. They include SIGHUP, which is sent when
@@ -69,22 +69,37 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    /// Creates the event channel, and forwards `signals` to it as events.
+    /// Creates the event channel, and forwards `signals` to it as events, except for those that
+    /// only [echo](is_echo) the previous one.
     pub(crate) fn listen(signals: &[i32]) -> io::Result<Events> {
-        let (sender, receiver) = channel();
-        let forward = {
-            let sender = sender.clone();
-            move |Caught { signal, .. }| {
-                // This fails only if the receiver is gone, in which case we are shutting down
-                // anyway.
-                let _ = sender.send(ProcessEvent::Signal { signal });
-                Response::Deferred(RECEIVE_TIMEOUT)
+        let mut previous = None;
+        Events::with_handler(signals, move |signal, events| {
+            let was_echo = previous.is_some_and(|previous| is_echo(previous, signal));
+            if signal != SIGHUP || previous.is_none() {
+                previous = Some(signal);
             }
-        };
+            if was_echo {
+                return Response::Handled;
+            }
+            // This fails only if the receiver is gone, in which case we are shutting down anyway.
+            let _ = events.send(ProcessEvent::Signal { signal });
+            Response::Deferred(RECEIVE_TIMEOUT)
+        })
+    }
+
+    /// Creates the event channel. `handler` gets each of `signals`, as for [`interrupt::catch`],
+    /// and decides which events to send.
+    pub(crate) fn with_handler(
+        signals: &[i32],
+        mut handler: impl FnMut(i32, &Sender<ProcessEvent>) -> Response + Send + 'static,
+    ) -> io::Result<Events> {
+        let (sender, receiver) = channel();
+        let events = sender.clone();
+        let handle = move |Caught { signal, .. }| handler(signal, &events);
         Ok(Events {
             sender,
             receiver,
-            _signals: interrupt::catch(signals, forward)?.until_exit(),
+            _signals: interrupt::catch(signals, handle)?.until_exit(),
         })
     }
 
@@ -102,4 +117,13 @@ impl Events {
     pub(crate) fn sender(&self) -> Sender<ProcessEvent> {
         self.sender.clone()
     }
+}
+
+/// Whether `signal` belongs to the same request as the `previous` one. Otherwise somebody insists,
+/// and we kill our children, even during their final snapshot.
+///
+/// When systemd ends a login session, it sends SIGTERM and SIGHUP, which we can see in either
+/// order. A terminal that closes can cause one SIGHUP from the shell and one from the kernel.
+fn is_echo(previous: i32, signal: i32) -> bool {
+    signal == SIGHUP || (previous, signal) == (SIGHUP, SIGTERM)
 }

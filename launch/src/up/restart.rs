@@ -2,7 +2,7 @@
 //!
 //! - We stop a running server only after checking that the executable can still be run, and that
 //!   the server isn't frozen.
-//! - We stop it with SIGTERM and never escalate to SIGKILL, so that it shuts down cleanly.
+//! - We ask it to stop and never escalate to SIGKILL, so that it shuts down cleanly.
 //! - Other events that arrive during the restart are queued, and handled in order afterwards.
 
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use rustix::process::Signal;
 
 use super::child::{ChildExit, LaunchError, Role};
 use super::control::{ControlError, Restarted};
+use super::events::PRIVATE_STOP_SIGNAL;
 use super::program;
 use super::progress::StartProgress;
 use super::supervisor::{ChildState, StopDeadline, Supervisor, SupervisorEvent};
@@ -96,7 +97,7 @@ impl Supervisor<'_> {
         if self.is_frozen(pid) {
             return Err(ControlError::Frozen { pid });
         }
-        self.terminate(pid, self.launch.stop_signal())
+        self.terminate(pid, PRIVATE_STOP_SIGNAL)
     }
 
     /// Sends a terminating signal to a child, and waits for it to exit.

@@ -56,33 +56,23 @@ pub(super) struct Launch {
     pub(super) flags: Vec<OsString>,
     /// What to do with the children's stderr output.
     pub(super) messages: Messages,
-    /// Whether the children must survive a SIGTERM or SIGINT that is sent to a whole batch job.
-    /// That is the case in a scratch cluster.
-    pub(super) ignores_job_signals: bool,
+    /// Whether the children belong to a scratch cluster.
+    pub(super) is_scratch: bool,
     /// How long the children get to stop gracefully. This is [`STOP_TIMEOUT`], except in tests.
     pub(super) stop_timeout: Duration,
 }
 
 impl Launch {
-    /// Returns the signal that asks a child to stop gracefully.
-    pub(super) fn stop_signal(&self) -> Signal {
-        if self.ignores_job_signals {
-            PRIVATE_STOP_SIGNAL
-        } else {
-            Signal::TERM
-        }
-    }
-
     /// Builds the command for a child process. We add `--die-with`, so that the child exits when
-    /// this process does.
+    /// this process does. Batch systems and systemd signal all of our processes at once, so the
+    /// child ignores their signals: a server has to outlive the final snapshot.
     fn command(&self, role: Role) -> Command {
         let mut command = Command::new(&self.program);
         command.args([role.subcommand(), "--id", &role.id().to_string()]);
         command.args(&self.flags);
-        command.arg("--json-status");
+        command.args(["--json-status", "--ignore-job-signals"]);
         command.args(["--die-with", &std::process::id().to_string()]);
-        if self.ignores_job_signals {
-            command.arg("--ignore-job-signals");
+        if self.is_scratch {
             // The user has set these variables for another cluster than this scratch cluster.
             hide_variables(&mut command, "MCOMP_");
         }
@@ -270,7 +260,7 @@ impl<'e> Supervisor<'e> {
     pub(super) fn stop(&mut self) {
         self.thaw_all();
         for kind in ChildKind::STOP_ORDER {
-            self.signal(kind, self.launch.stop_signal());
+            self.signal(kind, PRIVATE_STOP_SIGNAL);
             if !self.wait_gone(kind, StopDeadline::new(&self.launch)) {
                 let left = self.running().filter(|(role, _)| role.kind() == kind);
                 let left: Vec<(Role, u32)> = left.collect();
@@ -418,7 +408,7 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Resumes the children that we froze, so that they can handle SIGTERM and take part in a final
+    /// Resumes the children that we froze, so that they can stop and take part in a final
     /// snapshot. Children that another program froze stay frozen, and are killed after the timeout.
     fn thaw_all(&self) {
         for (child, state) in &self.children {

@@ -19,6 +19,9 @@ mod oplog;
 /// Servers that a running `up` restarts, and those that it cannot restart.
 mod restart;
 
+/// The signals with which systemd ends a login session.
+mod shutdown;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -289,8 +292,8 @@ fn the_ready_line_waits_for_a_leader() {
             for args in [
                 &["read", "0", "8"][..],
                 &["read", "131000", "8"],
-                &["write", "8", "x"],
                 &["alloc", "64"],
+                &["write", "8", "x"],
             ] {
                 cluster.ok(&[args, &["--timeout", "1s"]].concat());
             }

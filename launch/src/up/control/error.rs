@@ -84,7 +84,7 @@ fn not_found(role: Role, ids: &[u32]) -> String {
 fn no_reaction(role: Role, pid: u32, signal: Signal, command: impl Fn(&str) -> String) -> String {
     let after = STOP_TIMEOUT.get().as_secs();
     match signal {
-        Signal::TERM | crate::up::PRIVATE_STOP_SIGNAL => {
+        crate::up::PRIVATE_STOP_SIGNAL => {
             let kill = command(&format!("kill {}", role.argument()));
             format!(
                 "{role} (pid {pid}) did not stop within {after} s, and was not killed: find out \

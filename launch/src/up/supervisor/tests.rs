@@ -10,7 +10,7 @@ use super::*;
 const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
 
 const WELL_BEHAVED: &str = "echo ready; exec sleep 600";
-const STUBBORN: &str = "trap '' TERM; echo ready; exec sleep 600";
+const STUBBORN: &str = "trap '' PWR; echo ready; exec sleep 600";
 
 fn events() -> Events {
     Events::listen(&[]).unwrap()
@@ -24,7 +24,7 @@ fn supervisor<'e>(events: &'e Events, scripts: &[(Role, &str)]) -> Supervisor<'e
         program: "/bin/sh".into(),
         flags: Vec::new(),
         messages: Messages::Stored(Default::default()),
-        ignores_job_signals: false,
+        is_scratch: false,
         stop_timeout: TIMEOUT,
     };
     let mut supervisor = Supervisor::new(events, launch);
@@ -174,7 +174,7 @@ fn second_signal_kills_stubborn_children() {
 
 #[test]
 fn a_server_is_not_killed_while_its_segment_grows() {
-    let script = "trap 'sleep 0.2; exit 0' TERM; echo ready; while :; do sleep 0.1; done";
+    let script = "trap 'sleep 0.2; exit 0' PWR; echo ready; while :; do sleep 0.1; done";
     let events = events();
     let mut supervisor = supervisor(&events, &[(Role::Server(0), script)]);
     supervisor.launch.cluster = format!("supervisor-{}", std::process::id());
@@ -185,7 +185,7 @@ fn a_server_is_not_killed_while_its_segment_grows() {
     deadline.at = Instant::now();
     let segment = mcomp_shm::segment_path(&supervisor.launch.cluster, 0);
     std::fs::write(&segment, "bytes").unwrap();
-    supervisor.signal(ChildKind::Server, Signal::TERM);
+    supervisor.signal(ChildKind::Server, PRIVATE_STOP_SIGNAL);
     let has_exited = supervisor.wait_gone(ChildKind::Server, deadline);
     std::fs::remove_file(segment).unwrap();
     assert!(has_exited);
@@ -195,7 +195,7 @@ fn a_server_is_not_killed_while_its_segment_grows() {
 /// whether the supervisor killed it.
 fn is_killed_during(snapshot: &str) -> bool {
     let script = format!(
-        "trap '{snapshot}; exit 0' TERM; echo ready; echo '{{\"saving\":0}}'; \
+        "trap '{snapshot}; exit 0' PWR; echo ready; echo '{{\"saving\":0}}'; \
          while :; do sleep 0.1; done"
     );
     let events = events();

@@ -1,0 +1,36 @@
+//! `mcomp up` in a login session, whose machine shuts down.
+
+use std::fs;
+
+use rustix::process::Signal;
+
+use super::{Up, processes, signal_pid};
+use crate::harness::{Setup, freeze, wait_until};
+
+/// systemd sends SIGTERM and SIGHUP to every process of the session, not only to `mcomp up`.
+#[test]
+fn the_end_of_a_login_session_saves_the_memory() {
+    let setup = Setup::new(1, "64KiB").with("[snapshot]\nrestore_on_loss = true\nhold_max = '5s'");
+    let cluster = setup.prepare();
+    let (up, _) = Up::start(&cluster);
+    cluster.ok(&["write", "0", "kept"]);
+
+    // The parent must not stop a child that we have yet to signal.
+    freeze(up.child.id());
+    for pid in processes(cluster.dir.path()) {
+        signal_pid(pid, Signal::TERM);
+        signal_pid(pid, Signal::HUP);
+    }
+    up.signal(Signal::CONT);
+    assert_eq!(up.ended().code(), Some(0));
+    fs::remove_file(cluster.segment_path(0)).expect("it has a segment");
+
+    let up = Up::spawn(&cluster, &[]);
+    while !up.line().starts_with("mcomp up: ready") {}
+    wait_until("the memory is restored", || {
+        cluster.run(&["health"]).status.success()
+    });
+    assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
+    up.signal(Signal::TERM);
+    assert_eq!(up.ended().code(), Some(0));
+}

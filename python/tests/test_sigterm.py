@@ -14,6 +14,7 @@ import psutil
 import pytest
 from support import TESTS, TIMEOUT, await_kernel_function, program, wait_until
 from test_lab import _find_the_lab  # noqa: F401
+from test_named import have_exited
 
 HANG = """
 import ctypes
@@ -191,3 +192,25 @@ def test_a_page_fault_dies_without_waiting_for_an_outage():
     status, said = jobs.run(terminate_in_an_outage, machines=2)
     assert status == -signal.SIGTERM, said
     assert "saved an exit snapshot" in said
+
+
+@pytest.mark.parametrize("numbers", [("SIGTERM", "SIGHUP"), ("SIGHUP", "SIGTERM")])
+def test_the_end_of_a_login_session_saves(tmp_path, numbers):
+    """At a reboot, systemd sends both signals to every process, and they arrive in any order."""
+    code = """
+mcomp.scratch(1, "1MiB", snapshots=sys.argv[1]).put("state", 7)
+print(flush=True)
+sys.stdin.read()
+"""
+    with program(code, tmp_path) as job:
+        assert job.stdout.readline() == "\n"
+        owner = psutil.Process(job.pid)
+        processes = owner.children(recursive=True)
+        # The program comes last, so that it can't begin to save before the node daemon is hit.
+        for process in [*reversed(processes), owner]:
+            for number in numbers:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(signal.Signals[number])
+        wait_until(lambda: have_exited(processes))
+    with mcomp.scratch(1, "1MiB", resume=tmp_path):
+        assert mcomp.get("state") == 7

@@ -5,13 +5,10 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use mcomp_client::Cluster;
-use mcomp_wire::Remedy;
 use mcomp_wire::control::{BackupStatus, SnapshotterStatus};
 use serde::Serialize;
 
 use crate::age::rounded;
-use crate::installation::Installation;
 use crate::process::ProcessStatus;
 
 /// How up to date the backup of the cluster's snapshots is.
@@ -24,58 +21,6 @@ pub struct BackupSummary {
     /// Whether any snapshot still lacks a verified copy in the backup. That is normal while copying
     /// is in progress, so we report it as a problem only once a copy has failed.
     pub is_behind: bool,
-    /// Set if the backup holds snapshots of an earlier cluster with the same name, and this cluster
-    /// has neither backed up a non-empty snapshot nor restored one. The operator may want to
-    /// restore the earlier cluster's data.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub predecessor: Option<Predecessor>,
-}
-
-/// The newest non-empty snapshot of an earlier cluster with the same name.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Predecessor {
-    /// The ID of that cluster in hex, as `mcomp snapshot ls` prints it.
-    pub cluster_id: String,
-    /// Creation time of the snapshot, in microseconds since the Unix epoch.
-    pub created_us: i64,
-    /// How to restore the snapshot.
-    pub remedy: String,
-}
-
-impl Predecessor {
-    /// Returns the earlier cluster's snapshot that the snapshot master has found in the backup, if
-    /// any. The master's report can be a minute old, and the master may not have known our own
-    /// cluster's ID at the time. So we check the cluster metadata to confirm that the snapshot is
-    /// from another cluster, and that we haven't restored from that cluster since.
-    pub(crate) fn request(
-        cluster: &Cluster,
-        snapshotters: &[ProcessStatus<SnapshotterStatus>],
-        installation: &Installation,
-    ) -> Option<Predecessor> {
-        let (master, origin) =
-            statuses(snapshotters).find_map(|(id, backup)| Some((id, backup.predecessor?)))?;
-        let records = cluster.admin().snapshot_records().ok()?;
-        let own = records.newest.map(|newest| newest.position);
-        let mut known = own.iter().chain(&records.ancestors);
-        if known.any(|position| position.cluster_id == origin.cluster_id) {
-            return None;
-        }
-        Some(Predecessor {
-            cluster_id: format!("{:016x}", origin.cluster_id),
-            created_us: origin.created_us,
-            remedy: installation.advice(&Remedy::RestorePredecessor, master),
-        })
-    }
-
-    /// Describes the snapshot in one line, without the remedy.
-    pub fn line(&self) -> String {
-        let time = Timestamp::from_microsecond(self.created_us).unwrap_or_default();
-        format!(
-            "this cluster has saved no memory yet, but the backup has snapshots of an earlier \
-             cluster with this name (ID {}), the newest from {time:.0}",
-            self.cluster_id
-        )
-    }
 }
 
 impl BackupSummary {
@@ -88,7 +33,6 @@ impl BackupSummary {
         Some(BackupSummary {
             verified_us,
             is_behind: statuses(snapshotters).any(|(_, backup)| backup.missing > 0),
-            predecessor: None,
         })
     }
 
@@ -129,7 +73,8 @@ pub(crate) fn failures(
     })
 }
 
-fn statuses(
+/// Yields the ID and the backup status of each snapshot process that has reported one.
+pub(crate) fn statuses(
     snapshotters: &[ProcessStatus<SnapshotterStatus>],
 ) -> impl Iterator<Item = (u32, &BackupStatus)> {
     snapshotters

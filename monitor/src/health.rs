@@ -19,6 +19,7 @@ use crate::installation::Installation;
 use crate::members::MemberSummary;
 use crate::pagers::PagerSummary;
 use crate::phrases::count;
+use crate::predecessor::Predecessor;
 use crate::process::{NoStatus, ProcessStatus, UNREACHABLE};
 use crate::recovery::{blockers, recent_rollback};
 use crate::settings;
@@ -77,6 +78,11 @@ pub struct ClusterHealth {
     /// snapshot process reports a backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSummary>,
+    /// Set if an earlier cluster with the same name has saved memory, and this cluster has neither
+    /// saved any nor restored that. It doesn't count as a problem, because a fresh start can be
+    /// intended.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub predecessor: Option<Predecessor>,
     /// The automatic restore from a snapshot, if there was one in the last 24 hours. It doesn't
     /// count as a problem, because the cluster is working again.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -175,6 +181,7 @@ impl ClusterHealth {
             rollback: recent_rollback(snapshotters),
             snapshot_age_ms,
             backup: BackupSummary::of(snapshotters),
+            predecessor: None,
             zone_warning: zone_warning.map(|warning| format!("{warning}: {}", warning.remedy)),
         }
     }

@@ -12,10 +12,10 @@ use mcomp_wire::control::SnapshotterStatus;
 use mcomp_wire::control::memory::{MemoryReport, room_of_each};
 use serde::Serialize;
 
-use crate::backup::Predecessor;
 use crate::current_members::CurrentMembers;
 use crate::health::{ClusterHealth, Level};
 use crate::installation::{Installation, is_operator_config};
+use crate::predecessor::Predecessor;
 use crate::process::{NoStatus, ProcessStatus};
 use crate::topology::Topology;
 
@@ -111,13 +111,15 @@ impl ClusterStatus {
         }
         let topology = members.request_topology(&servers);
         let mut status = ClusterStatus::new(members.config(), topology, servers, replies);
-        // Check whether the backup holds snapshots of an earlier cluster with the same name. This
-        // needs a Raft leader, so we skip it if the cluster is down, where it would only time out.
-        if status.health.health != Level::Down
-            && let Some(backup) = &mut status.health.backup
-        {
-            let installation = Installation::new(members.config(), &status.servers);
-            backup.predecessor = Predecessor::request(cluster, &status.snapshotters, &installation);
+        // This needs a Raft leader, so we skip it if the cluster is down, where it would only time
+        // out.
+        if status.health.health != Level::Down {
+            status.health.predecessor = Predecessor::request(
+                members.config(),
+                cluster,
+                &status.servers,
+                &status.snapshotters,
+            );
         }
         status
     }

@@ -73,6 +73,8 @@
 //!   restored snapshot, which is its first *ancestor*.
 //! - A *rollback* is a restore, seen as the undoing of all later writes. It *passes over* the
 //!   snapshots that were made after the restored one.
+//! - The *recovery point* is the snapshot that was last made or last restored, whichever has
+//!   happened later. Lost memory comes back from it.
 //! - The *restore epoch* grows with each restore. Servers reject requests from earlier epochs.
 //!
 //! # Locks
@@ -130,17 +132,17 @@ mod trust;
 
 pub use backup::{had_copies, probe_backup};
 pub use connect::{ensure_snapshot_key, file_keys};
+pub use cut_coordinator::final_pause::{FinalPause, PauseGaps, PauseStart};
 pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;
-pub use mcomp_wire::control::SnapshotCreate;
 pub use newest::Newest;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    create, create_as, create_for_job, find_lost_majority, list, make_way, snapshotter_status,
+    create, create_as, create_for_job, find_lost_majority, list, make_way, predecessor,
+    snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
-pub use resume::baseline::has_changed_since;
 pub use resume::{PassedOver, Resume, Resumed};
 pub use s3::{
     SnapshotPath, has_store_credentials, is_in_object_store, unreadable_credentials,

@@ -4,14 +4,15 @@
 use std::collections::HashSet;
 use std::convert::Infallible;
 
+use mcomp_client::snapshot::SnapshotOptions;
 use mcomp_client::snapshot::connect::{connect_master, connect_snapshot_process};
 use mcomp_client::snapshot::requests::{self, request_snapshot, viewer_role, wait_for_queue};
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_wire::control::{
-    Baseline, ListedSnapshot, Occasion, SnapshotCreate, SnapshotCreated, SnapshotProgress,
-    SnapshotterStatus,
+    Baseline, ListedSnapshot, Occasion, SnapshotCreate, SnapshotCreated, SnapshotOrigin,
+    SnapshotProgress, SnapshotterStatus,
 };
 use mcomp_wire::{Kind, Problem, ProblemKind, Status};
 use parking_lot::Mutex;
@@ -33,26 +34,26 @@ pub fn create(
     incremental: bool,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<SnapshotCreated, SnapshotError> {
-    create_as(
-        config,
-        SnapshotCreate::checkpoint(incremental, None),
-        progress,
-    )
+    let options = SnapshotOptions {
+        incremental,
+        ..SnapshotOptions::default()
+    };
+    create_as(config, options, progress)
 }
 
-/// Like [`create`], for any kind of snapshot.
+/// Like [`create`], with all options.
 ///
 /// # Errors
 ///
 /// The same as for [`create`].
 pub fn create_as(
     config: &Config,
-    request: SnapshotCreate,
+    options: SnapshotOptions,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<SnapshotCreated, SnapshotError> {
     let (_, created) = request_snapshot(
         config,
-        &request,
+        &options.to_request(config)?,
         &Cancellation::default(),
         progress,
         &mut drop,
@@ -197,6 +198,23 @@ pub fn list(config: &Config, id: u32) -> Result<Vec<ListedSnapshot>, SnapshotErr
     let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
     connection
         .call(Kind::SnapshotList, &())
+        .map_err(|error| SnapshotError::call(name, error))
+}
+
+/// Asks server `id`'s snapshot process for the newest non-empty snapshot in its folder. Returns
+/// `None` if there is none, or if the cluster with the ID `cluster_id` has one of its own there.
+///
+/// # Errors
+///
+/// The same as for [`list`].
+pub fn predecessor(
+    config: &Config,
+    id: u32,
+    cluster_id: u64,
+) -> Result<Option<SnapshotOrigin>, SnapshotError> {
+    let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
+    connection
+        .call(Kind::SnapshotPredecessor, &cluster_id)
         .map_err(|error| SnapshotError::call(name, error))
 }
 

@@ -14,13 +14,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 use mcomp_config::Config;
-use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, ListedSnapshot};
+use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, ListedSnapshot, SnapshotOrigin};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
-use crate::master::newest_snapshots;
+use crate::peer_folder::local_folder;
 use crate::stats::SnapshotCounts;
 
+/// Maximum number of snapshots in a listing that we send to a peer.
+const MAX_LISTED: usize = 100;
 /// How long we cache a listing while the folder's mtime is unchanged. The cache has to expire,
 /// because a file can be damaged without affecting that mtime.
 const LIST_MAX_AGE: Duration = Duration::from_secs(10);
@@ -54,7 +56,10 @@ struct ScheduleState {
 
 #[derive(Clone, Debug)]
 struct Listing {
+    /// The most recent snapshots, newest first.
     snapshots: Arc<[ListedSnapshot]>,
+    /// The origins of all non-empty snapshots, newest first.
+    with_memory: Arc<[SnapshotOrigin]>,
     /// The error from a file that couldn't be read, if any.
     unreadable: Option<String>,
     read_at: Instant,
@@ -99,6 +104,18 @@ impl Schedule {
         Ok(self.listing()?.snapshots)
     }
 
+    /// Returns the origin of the newest non-empty snapshot in the folder, unless the cluster with
+    /// this ID has one there. It then comes from an earlier cluster with the same name.
+    pub(crate) fn predecessor(
+        &self,
+        cluster_id: u64,
+    ) -> Result<Option<SnapshotOrigin>, SnapshotError> {
+        let with_memory = self.listing()?.with_memory;
+        let is_own = |origin: &SnapshotOrigin| [0, cluster_id].contains(&origin.cluster_id);
+        let has_own = with_memory.iter().any(is_own);
+        Ok(with_memory.first().copied().filter(|_| !has_own))
+    }
+
     /// Returns the error from an unreadable file in the folder, if any. Such a file prevents
     /// pruning of old snapshots.
     pub(crate) fn unreadable(&self) -> Option<String> {
@@ -121,11 +138,37 @@ impl Schedule {
         }
         let has_just_changed =
             changed.is_some_and(|at| at.elapsed().is_ok_and(|since| since < MTIME_GRANULARITY));
-        let (snapshots, read_error) = newest_snapshots(&self.config)?;
-        let unreadable = read_error.map(|error| error.to_string());
+        let (entries, read_error) = match local_folder(&self.config)? {
+            Some(folder) => folder.scan()?,
+            None => (Vec::new(), None),
+        };
+        let mut snapshots = Vec::new();
+        let mut with_memory = Vec::new();
+        for entry in entries.iter().rev() {
+            let Some(meta) = &entry.meta else { continue };
+            if meta.cluster != self.config.name() {
+                continue;
+            }
+            if entry.has_memory {
+                with_memory.push(SnapshotOrigin {
+                    cluster_id: meta.cluster_id,
+                    created_us: meta.created_us,
+                });
+            }
+            snapshots.push(ListedSnapshot {
+                name: entry.name.clone(),
+                created_us: meta.created_us,
+                file_bytes: entry.size_bytes,
+                full: meta.is_full(),
+                complete: entry.is_complete(),
+                poisoned_blocks: entry.poisoned_blocks.unwrap_or(0),
+            });
+        }
+        snapshots.truncate(MAX_LISTED);
         let listing = Listing {
             snapshots: snapshots.into(),
-            unreadable,
+            with_memory: with_memory.into(),
+            unreadable: read_error.map(|error| error.to_string()),
             read_at: Instant::now(),
             changed,
         };

@@ -233,6 +233,11 @@ impl PeerConnection {
                     .map_err(|error| error_for_peer(&error))?;
                 Ok(self.reply(frame.header, Kind::SnapshotList, 0, &&*listed)?)
             }
+            Some(kind @ Kind::SnapshotPredecessor) => {
+                let found = self.service.schedule.predecessor(self.decode(frame)?);
+                let origin = found.map_err(|error| error_for_peer(&error))?;
+                Ok(self.reply(frame.header, kind, 0, &origin)?)
+            }
             Some(kind @ Kind::SnapshotNames) => {
                 let () = self.decode_for(frame, Role::Admin)?;
                 let body = names_reply(&self.service.config)?;
@@ -286,6 +291,7 @@ impl PeerConnection {
         let service = Arc::clone(&self.service);
         let wanted = match *request {
             SnapshotCreate::Full => SnapshotRequest::Full,
+            SnapshotCreate::Scheduled => SnapshotRequest::Scheduled,
             SnapshotCreate::Incremental => SnapshotRequest::Incremental,
             SnapshotCreate::Rotating(keep) => SnapshotRequest::Rotating(keep),
             SnapshotCreate::RotatingIncremental(keep) => SnapshotRequest::RotatingIncremental(keep),

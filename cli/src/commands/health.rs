@@ -66,10 +66,10 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     }
     if let Some(backup) = &health.backup {
         text += &format!("\n{}", backup.line());
-        if let Some(predecessor) = &backup.predecessor {
-            let remedy = printable::line(&predecessor.remedy);
-            text += &format!("\nnote: {}\n  {remedy}", predecessor.line());
-        }
+    }
+    if let Some(predecessor) = &health.predecessor {
+        let remedy = printable::line(&predecessor.remedy);
+        text += &format!("\nnote: {}\n  {remedy}", predecessor.line());
     }
     if let Some(rollback) = &health.rollback {
         text += &format!("\n{}", rollback_line(rollback));

@@ -109,6 +109,10 @@ numbered! {
         /// Asks whether a connection that has got [`crate::Status::Paused`] can write again. Until
         /// this succeeds, the server rejects all its writes, so that they keep their order.
         ResumeWrites = 0x27 "resume_writes",
+        /// Sent to each server before the snapshot that ends the cluster, and repeated until it is
+        /// saved. The body is a [`crate::control::PauseWrites`], and the reply is a
+        /// [`crate::control::WritesPaused`].
+        PauseWrites = 0x28 "pause_writes",
         /// Sent by `mcomp top` and the web page to poll a server. The reply is a
         /// [`crate::control::Activity`]: the server's status, its request latencies, and which
         /// parts of its memory are being written.
@@ -205,6 +209,10 @@ numbered! {
         /// Asks the snapshot master to abort a job's periodic snapshot, if there is an earlier file
         /// on which the next snapshot can build.
         SnapshotCancel = 0x4b "snapshot_cancel",
+        /// Asks a snapshot process whether only an earlier cluster with the same name has saved
+        /// memory in its folder. The body is the current cluster's ID, and the reply is an optional
+        /// [`crate::control::SnapshotOrigin`].
+        SnapshotPredecessor = 0x4f "snapshot_predecessor",
         /// Asks any server to change the metadata through the Raft log. The body is a
         /// [`crate::meta::CommandRequest`], and the reply is a [`crate::meta::CommandReply`].
         Command = 0x50 "command",
@@ -221,6 +229,9 @@ numbered! {
         /// Asks an on-demand server which addresses have memory, so that a restore can skip all
         /// others. The body is an address, and the reply lists the next few ranges from there on.
         ReservedRanges = 0x54 "reserved_ranges",
+        /// Sent between servers before the cluster's first allocation, to find data that it could
+        /// erase. The request is empty, and the reply is a [`crate::control::PlainData`].
+        PlainData = 0x5e "plain_data",
         /// Sent by `mcomp member recover` to replace a lost metadata log. The body is a
         /// [`crate::recover::RecoverStep`], and the reply is a [`crate::recover::LogReport`].
         Recover = 0x5f "recover",

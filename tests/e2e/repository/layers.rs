@@ -231,8 +231,8 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background error mutant sync | layout semaphore | file map resume span | areas budget copy | change \
          export reader register segment shadow slot | applied_index block cut cut_read mapping progress \
-         recovery replica send | staging strided | accumulate client_read file_lock gate omitted resident \
-         stream release reserve unsorted_read written | lifecycle | moves",
+         recovery replica send | staging strided | accumulate client_read file_lock final_pause gate omitted \
+         resident stream release reserve unsorted_read written | lifecycle | moves",
     ),
     (
         "crates/pager",
@@ -265,8 +265,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "monitor",
         "age catalog history mapped phrases process sockets units | installation pagers recovery \
-         settings topology | backup members | health server | current_members | status | results | \
-         live | monitor",
+         settings topology | backup members | predecessor | health server | current_members | \
+         status | results | live | monitor",
     ),
     (
         "gateway",
@@ -294,7 +294,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "python",
-        "error resident signals subclass | buffer local_memory sigterm | strided | cluster | array dataset",
+        "error resident sealing signals subclass | buffer local_memory sigterm | strided | \
+         cluster | array dataset",
     ),
     (
         "capi",
@@ -314,7 +315,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/wire",
         "control",
-        "cut handshake memory mismatch restore waits | status",
+        "cut handshake memory mismatch plain_data restore waits | status",
     ),
     (
         "crates/wire",

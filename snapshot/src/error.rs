@@ -97,6 +97,13 @@ pub enum SnapshotError {
         /// What went wrong and what to do about it.
         reason: String,
     },
+    /// The newest snapshot lacks something that an older one has, so an operator has to name the
+    /// file to restore. Nothing was changed.
+    #[error("{reason}")]
+    NeedsChoice {
+        /// The files to choose from, and how they differ.
+        reason: String,
+    },
     /// The snapshot has no allocation table, so allocations can't be looked up by name. Nothing was
     /// changed.
     #[error(
@@ -253,6 +260,7 @@ impl SnapshotError {
             SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
+            | SnapshotError::NeedsChoice { .. }
             | SnapshotError::OnlyPassedOver(_) => "bad_data",
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
         }
@@ -302,6 +310,7 @@ impl SnapshotError {
             SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
+            | SnapshotError::NeedsChoice { .. }
             | SnapshotError::OnlyPassedOver(_) => 65,
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,
         }

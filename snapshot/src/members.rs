@@ -132,6 +132,14 @@ pub(crate) fn cluster_id(config: &Config, id: u32) -> Option<u64> {
         .cluster_id()
 }
 
+/// Asks the servers for the cluster's restore epoch, beginning with server `first`. Returns `None`
+/// if none of them replies.
+pub(crate) fn restore_epoch(config: &Config, first: u32) -> Option<u64> {
+    let mut servers = (first..config.n()).chain(0..first);
+    let connection = servers.find_map(|id| connect_any_size(config, id).ok())?;
+    Some(connection.handshake().welcome.restore_epoch)
+}
+
 fn request_status(config: &Config, id: u32) -> Result<SnapshotterStatus, SnapshotError> {
     let (name, mut connection) = connect_snapshot_process(config, id, Role::Node)?;
     connection

@@ -65,7 +65,8 @@ impl Newest {
     ///
     /// [`SnapshotError::NewestUnknown`] if a newer snapshot might exist,
     /// [`SnapshotError::NothingToRestore`] if there is no valid snapshot or the candidates come
-    /// from several earlier clusters, and any error from [`Restore::prepare`].
+    /// from several earlier clusters, [`SnapshotError::NeedsChoice`] if the newest snapshot lacks
+    /// what an older one has, and any error from [`Restore::prepare`].
     pub fn find(
         config: &Config,
         options: RestoreOptions,
@@ -181,8 +182,7 @@ impl<'a> Search<'a> {
         trigger: RestoreTrigger,
     ) -> Result<Search<'a>, SnapshotError> {
         let records = cluster.admin().snapshot_records().map_err(no_majority)?;
-        let recorded = records.newest;
-        let restored = records.ancestors.first().copied();
+        let has_allocations = cluster.space_report().map_err(no_majority)?.allocations > 0;
         let cluster_id = cluster
             .admin()
             .dedicated(0)?
@@ -196,8 +196,8 @@ impl<'a> Search<'a> {
             })?;
         let survey = Survey {
             cluster_id,
-            recorded,
-            restored,
+            records,
+            has_allocations,
             places: Vec::new(),
             trigger,
         };
@@ -243,12 +243,13 @@ impl<'a> Search<'a> {
         if let Some(error) = &error {
             self.lacks_access |= is_lack_of_access(error);
         }
-        listing.retain(|entry| {
-            entry
-                .meta
-                .as_ref()
-                .is_none_or(|meta| meta.cluster == self.config.name())
-        });
+        // The snapshot that was last restored can come from a cluster with another name.
+        let restored = self.survey.records.restored().map(|at| at.cluster_id);
+        let is_wanted = |meta: &Meta| {
+            meta.cluster == self.config.name()
+                || (meta.cluster_id != 0 && Some(meta.cluster_id) == restored)
+        };
+        listing.retain(|entry| entry.meta.as_ref().is_none_or(is_wanted));
         // A listing can omit files without any error. An empty folder may be the mount point of a
         // disk that isn't mounted yet, and a backup folder in that state may even have received new
         // copies.
@@ -354,10 +355,14 @@ impl<'a> Search<'a> {
         if choice.is_empty {
             origin += ", with empty memory";
         }
+        if let Some(discarded) = self.survey.discarded().filter(|entry| entry.has_memory) {
+            notes.push(format!(
+                "a restore has discarded the newer snapshot {}: name that file to return to it",
+                discarded.path.display()
+            ));
+        }
         if !choice.meta.belongs_to(self.survey.cluster_id) {
-            notes.push(
-                "this cluster has saved no memory, so the snapshot is of an earlier one".to_owned(),
-            );
+            notes.push("the snapshot is not of this cluster, but of an earlier one".to_owned());
         } else if self.survey.has_other_cluster() {
             notes.push(
                 "another cluster with this name has snapshots too: see `mcomp snapshot ls`, with \
@@ -403,12 +408,6 @@ impl<'a> Search<'a> {
                     meta.name(),
                     origin(&meta)
                 )];
-                if let Some(id) = self.survey.foreign_restore_after(&meta) {
-                    reasons.push(format!(
-                        "since then, this cluster was restored from a snapshot of the cluster with \
-                         ID {id:016x}: put that snapshot into snapshot.dir or the backup"
-                    ));
-                }
                 reasons.extend(self.listing_errors());
                 SnapshotError::NewestUnknown {
                     reason: reasons.join("; "),
@@ -422,6 +421,14 @@ impl<'a> Search<'a> {
                     fallback: None,
                 }
             }
+            NoChoice::Nothing if self.survey.records.restored().is_some() => {
+                SnapshotError::NothingToRestore {
+                    reason: "no place has a valid copy of the snapshot that was last restored, or \
+                             of a later one: put that file into snapshot.dir, or restore another \
+                             one by its name (see `mcomp snapshot ls`)"
+                        .to_owned(),
+                }
+            }
             NoChoice::Nothing => SnapshotError::NothingToRestore {
                 reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir"
                     .to_owned(),
@@ -429,6 +436,31 @@ impl<'a> Search<'a> {
             NoChoice::Predecessor => SnapshotError::NothingToRestore {
                 reason: "only an earlier cluster with this name has saved memory".to_owned(),
             },
+            NoChoice::Rivals { own, earlier } => SnapshotError::NeedsChoice {
+                reason: format!(
+                    "this cluster has saved {}, but it doesn't descend from an earlier cluster \
+                     with this name, which has saved {}: restore one of them by its name",
+                    own.display(),
+                    earlier.display()
+                ),
+            },
+            NoChoice::NoTable { newest, older } => {
+                let advice = match older {
+                    Some(older) => format!(
+                        "restore the older {} to keep them, or the newest by its name to keep only \
+                         the bytes",
+                        older.display()
+                    ),
+                    None => "restore it by its name to keep only the bytes".to_owned(),
+                };
+                SnapshotError::NeedsChoice {
+                    reason: format!(
+                        "the newest snapshot {} has no allocation table, and would erase all \
+                         names: {advice}",
+                        newest.display()
+                    ),
+                }
+            }
             NoChoice::Ambiguous(newest) => SnapshotError::NothingToRestore {
                 reason: format!(
                     "several earlier clusters have this name: restore one of {}",

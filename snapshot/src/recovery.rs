@@ -139,6 +139,9 @@ impl<'a> Recovery<'a> {
         tracing::error!(%error, "lost memory cannot be restored");
         let remedy = match error {
             SnapshotError::NewestUnknown { fallback, .. } => wait_or_skip("wait", fallback.clone()),
+            SnapshotError::NeedsChoice { .. } => {
+                Remedy::plain("choose a file, and pass its name to \"mcomp restore\"")
+            }
             _ => Remedy::plain("remove the cause; the master tries again within a minute"),
         };
         self.blocker = Some(blocker(

@@ -25,7 +25,8 @@ use mcomp_snapshot::{
     SnapshotError, SnapshotPath, create_as, is_in_object_store, snapshotter_status,
     wait_for_object_store,
 };
-use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
+use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
+use mcomp_wire::lineage::Position;
 use mcomp_wire::printable;
 use serde_json::json;
 
@@ -168,20 +169,17 @@ fn request(
     args: &CreateArgs,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> anyhow::Result<SnapshotCreated> {
-    let CreateArgs {
-        incremental, keep, ..
-    } = *args;
+    let options = SnapshotOptions {
+        incremental: args.incremental,
+        keep: args.keep,
+        temporary: args.temporary,
+    };
     if is_job_step(config) {
         let cluster = Cluster::with_options(Options::from_config(config))?;
-        let (_, created) =
-            cluster.request_snapshot(SnapshotOptions { incremental, keep }, progress)?;
+        let (_, created) = cluster.request_snapshot(options, progress)?;
         return Ok(created);
     }
-    Ok(create_as(
-        config,
-        SnapshotCreate::checkpoint(incremental, keep),
-        progress,
-    )?)
+    Ok(create_as(config, options, progress)?)
 }
 
 fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Result<Exit> {
@@ -398,6 +396,15 @@ fn cluster_id(config: &Config) -> anyhow::Result<u64> {
     Ok(known_cluster_id(&cluster).ok_or_else(unknown)?)
 }
 
+/// Asks the cluster which snapshot it would restore after a loss of memory. Pruning also works
+/// without a running cluster, so we return `None` if we get no reply.
+fn recovery_point(config: &Config) -> Option<Position> {
+    let cluster = Cluster::for_command(config).ok()?;
+    // Unlike the query, this doesn't wait for servers that are down.
+    known_cluster_id(&cluster)?;
+    cluster.admin().snapshot_records().ok()?.recovery_point()
+}
+
 fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let keep = args.keep.unwrap_or(config.snapshot().keep);
@@ -417,6 +424,7 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         } else {
             folder
         };
+        let folder = folder.with_recovery_point(recovery_point(&config));
         let keys = origin::keys_if_any(globals, None);
         let mut bar = progress::bar("Verifying", globals);
         let pruned =

@@ -84,7 +84,8 @@ killed processes are deleted.
 
 These are also kept: files that a kept snapshot builds on, the last snapshot of memory that has \
 since been lost (for a week, or until a restore), the last snapshot without poisoned blocks, \
-snapshots that a rollback skipped, and snapshots of other clusters.
+snapshots that a rollback skipped, and snapshots of other clusters. If the cluster is running, so \
+is the file that it was just restored from.
 
 In a job's FOLDER, verifies the snapshot that a resume would choose, and deletes the older files \
 that would otherwise stay forever: checkpoints without a limit, and the results of all other \
@@ -115,6 +116,9 @@ pub(crate) struct CreateArgs {
     /// Delete this snapshot once N later ones have been taken with --keep
     #[arg(long, value_name = "N")]
     pub(crate) keep: Option<NonZeroU32>,
+    /// Accept that a scratch cluster without a snapshot folder deletes the file when it ends
+    #[arg(long)]
+    pub(crate) temporary: bool,
 }
 
 /// The argument that names the snapshot file to read.
@@ -198,9 +202,10 @@ atomically while the cluster keeps running, so it needs room for both versions. 
 not in the snapshot are left alone. Exits with 1 if there is no such name, and with 65 if a \
 matching name has poisoned blocks.
 
-`latest` is the newest complete snapshot in any snapshot process's folder or in the backup. Exits \
-with 69 if one of these locations is unreachable. On a host, the credentials for the backup come \
-from /etc/mcomp/environment, unless the command has its own.
+`latest` is the newest complete snapshot in any snapshot process's folder or in the backup, except \
+for those that a restore has discarded. Exits with 69 if one of these locations is unreachable, \
+and with 65 if you have to choose between two files. On a host, the credentials for the backup \
+come from /etc/mcomp/environment, unless the command has its own.
 
 Examples:
   mcomp restore latest

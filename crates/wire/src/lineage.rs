@@ -135,6 +135,24 @@ impl SnapshotEvent {
 }
 
 impl SnapshotRecords {
+    /// Returns the newest snapshot, unless it was made before the last restore.
+    pub fn newest_since_restore(&self) -> Option<&CompletedSnapshot> {
+        let is_since = |newest: &&CompletedSnapshot| newest.position.timeline >= self.timeline;
+        self.newest.as_ref().filter(is_since)
+    }
+
+    /// Returns the position of the snapshot that was last restored.
+    pub fn restored(&self) -> Option<Position> {
+        self.ancestors.first().copied()
+    }
+
+    /// Returns the position of the *recovery point*, the snapshot that lost memory should come back
+    /// from. That is the one which was last made or last restored, whichever has happened later.
+    pub fn recovery_point(&self) -> Option<Position> {
+        let made = self.newest_since_restore().map(|made| made.position);
+        made.or(self.restored())
+    }
+
     /// Applies an event. A snapshot or restore that is older than the one already recorded is
     /// ignored.
     pub fn apply(&mut self, event: SnapshotEvent) {

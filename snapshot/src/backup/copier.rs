@@ -34,7 +34,7 @@ use crate::file::{
     Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
     io_error,
 };
-use crate::members::{Members, cluster_id, is_member};
+use crate::members::{Members, cluster_id, is_member, restore_epoch};
 use crate::s3::{BACKOFF, MAX_OUTAGE_DELAY, SnapshotPath, is_in_object_store, is_outage};
 
 /// Time between rounds when nothing is failing.
@@ -460,6 +460,11 @@ impl Copier {
             .removal_denied
             .is_some_and(|at| at.elapsed() < DENIED_INTERVAL);
         if was_denied || !self.with_state(|state| state.has_created_snapshot) {
+            return;
+        }
+        // A copy can be late. If the cluster has been restored since it made `newest`, it might
+        // depend on one of the older copies.
+        if restore_epoch(&self.shared.config, self.id) != Some(newest.restore_epoch) {
             return;
         }
         let Err(error) = backup.prune_shared(newest, self.shared.config.snapshot().keep as usize)

@@ -10,6 +10,7 @@ use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use mcomp_wire::lineage::Position;
 use uuid::Uuid;
 
 use super::chain::{authenticate, is_snapshot_name};
@@ -38,6 +39,8 @@ pub struct Folder {
     /// ID of the cluster whose snapshots [`Folder::prune_verified`] prunes. If `None`, it uses the
     /// cluster of the newest complete snapshot in the folder.
     owner: Option<u64>,
+    /// A snapshot that [`Folder::prune_verified`] keeps in any case.
+    recovery_point: Option<Position>,
 }
 
 /// The result of pruning old snapshots with [`Folder::prune`].
@@ -75,6 +78,7 @@ impl Folder {
             dir,
             is_backup: false,
             owner: None,
+            recovery_point: None,
         }
     }
 
@@ -95,6 +99,16 @@ impl Folder {
     pub fn owned_by(self, cluster_id: u64) -> Folder {
         Folder {
             owner: Some(cluster_id),
+            ..self
+        }
+    }
+
+    /// Tells [`Folder::prune_verified`] which snapshot the cluster would restore after a loss of
+    /// memory, so that it keeps that file.
+    #[must_use]
+    pub fn with_recovery_point(self, recovery_point: Option<Position>) -> Folder {
+        Folder {
+            recovery_point,
             ..self
         }
     }
@@ -251,6 +265,7 @@ impl Folder {
             owner: self.owner,
             head: None,
             verifies_all: true,
+            recovery_point: self.recovery_point,
         };
         self.retain(cluster, rules, keys, &mut |file| file.verify(progress))
     }

@@ -8,12 +8,14 @@
 //!   resumed, and no restore has rolled the memory back to a point before it.
 //!   [`PruneScope::Unreplaced`] waives this rule. A mid-step snapshot usually has no descendants,
 //!   so it must belong to the head's branch of the work instead.
-//! - It is complete, and hasn't been renamed.
+//! - It is complete, hasn't been renamed, and isn't the [`Retention::recovery_point`].
+//! - If the head is superseded, it is a superseded file of the same cluster.
 //! - Enough later snapshots of its [`Series`] meet these conditions too.
 //! - None of the rules in [`Retention::kept_by_rules`] keeps it, and no kept file builds on it.
 
 use std::collections::{HashMap, HashSet};
 
+use mcomp_wire::lineage::Position;
 use uuid::Uuid;
 
 use super::entry::{by_cut, mark_broken_chains};
@@ -63,6 +65,9 @@ pub(crate) struct Retention {
     /// Whether to verify every file that we keep, rather than just the newest snapshot and the
     /// files that it builds on.
     pub(crate) verifies_all: bool,
+    /// The snapshot that the cluster would restore after a loss, which we keep. Just after a
+    /// restore, it can be older than the head.
+    pub(crate) recovery_point: Option<Position>,
 }
 
 impl Retention {
@@ -74,6 +79,7 @@ impl Retention {
             owner,
             head: None,
             verifies_all: false,
+            recovery_point: None,
         }
     }
 
@@ -147,6 +153,17 @@ impl Retention {
         cuts.extend(self.kept_by_rules(&line));
         cuts.extend(self.kept_by_rules(&mid_step));
         cuts.extend(cuts_of(&others));
+        if head.timing == Timing::Superseded {
+            // All other files are up to the run that has taken the folder.
+            let is_own = |meta: &Meta| meta.cluster == head.cluster && meta.timing == head.timing;
+            let metas = entries.iter().flat_map(|entry| &entry.meta);
+            cuts.extend(metas.filter(|meta| !is_own(meta)).map(|meta| meta.cut));
+        }
+        for meta in entries.iter().filter_map(SnapshotEntry::complete_meta) {
+            if Some(meta.position()) == self.recovery_point {
+                cuts.push(meta.cut);
+            }
+        }
         // Each run of a job has new segments, without having lost any memory.
         if !head.is_of_job() {
             cuts.extend(last_of_lost_memory(&line, self.keep.max(1)));
@@ -159,6 +176,7 @@ impl Retention {
     /// - those with too few successors in their series, counting copies of a snapshot once;
     /// - those that belong to no series;
     /// - the newest snapshot of a finished job;
+    /// - the newest snapshot that isn't superseded, by descending from which the later ones count;
     /// - the newest snapshot with an allocation table;
     /// - the newest snapshot without poisoned blocks, and the newest one that also has an
     ///   allocation table.
@@ -178,6 +196,7 @@ impl Retention {
             later.insert(meta.cut);
         }
         kept.extend(first_cut(newest_first, is_finished));
+        kept.extend(first_cut(newest_first, is_unsuperseded));
         kept.extend(first_cut(newest_first, |entry| entry.allocations.is_some()));
         kept.extend(first_cut(newest_first, SnapshotEntry::is_unpoisoned));
         kept.extend(first_cut(newest_first, |entry| {
@@ -322,6 +341,7 @@ pub(super) fn unreplaced(entries: &[SnapshotEntry], head: Option<&Meta>) -> Vec<
             }
         }
         needed.extend(first_cut(&line, SnapshotEntry::is_unpoisoned));
+        needed.extend(first_cut(&line, is_unsuperseded));
         needed.push(head.cut);
         // A later job was interrupted, and might be run again with the file that it has named.
         let metas = || entries.iter().filter_map(SnapshotEntry::complete_meta);
@@ -341,6 +361,11 @@ pub(super) fn unreplaced(entries: &[SnapshotEntry], head: Option<&Meta>) -> Vec<
 
 fn is_finished(entry: &SnapshotEntry) -> bool {
     entry.meta.as_ref().is_some_and(Meta::is_finished)
+}
+
+fn is_unsuperseded(entry: &SnapshotEntry) -> bool {
+    let timing = entry.meta.as_ref().map(|meta| meta.timing);
+    timing != Some(Timing::Superseded)
 }
 
 fn first_cut(

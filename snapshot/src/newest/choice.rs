@@ -14,22 +14,27 @@
 //! # Rules
 //!
 //! - Snapshots are ordered by their position in their cluster's metadata log.
+//! - A restore discards the snapshots that it passes over. Until the cluster makes another one, we
+//!   choose the restored snapshot or nothing.
 //! - A snapshot is usable if every file in its chain has an intact copy somewhere. Poisoned
 //!   blocks don't disqualify it.
 //! - We fall back to an older snapshot only if the newer one is damaged or missing. Any other error
 //!   fails the choice, unless the operator has asked us to skip unavailable files.
 //! - Skipping never leads to an empty snapshot. A cluster that was set up after a disaster has only
 //!   empty snapshots of its own, and the real ones are in the location that we couldn't read.
-//! - Nor do we choose an empty snapshot from before the restore of another cluster's snapshot. That
-//!   one holds the real memory, even if no location lists it at the moment.
+//! - A snapshot without an allocation table would erase all names, so we leave the choice to an
+//!   operator if there are any.
 //! - If all of this cluster's snapshots are empty, we consider those of an earlier cluster with the
 //!   same name. The first such restore must be started by an operator.
+//! - If both clusters have saved data, and ours doesn't descend from the earlier one, an operator
+//!   has to name the file. Ours might hold just the few writes since an unnoticed loss of
+//!   everything. The automatic restore merely continues our own cluster, so it needn't ask.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mcomp_wire::lineage::{CompletedSnapshot, Position};
+use mcomp_wire::lineage::{Position, SnapshotRecords};
 use uuid::Uuid;
 
 use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
@@ -44,7 +49,7 @@ pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(60);
 pub(crate) struct Place {
     /// The name to use in messages.
     pub(crate) name: String,
-    /// The snapshot files found there, except those whose header names a different cluster.
+    /// The snapshot files found there, except those of unrelated clusters with other names.
     pub(crate) listing: Vec<SnapshotEntry>,
     /// The error message, if the listing failed or is incomplete.
     pub(crate) listing_error: Option<String>,
@@ -70,10 +75,10 @@ pub(crate) enum RestoreTrigger {
 #[derive(Clone, Debug)]
 pub(crate) struct Survey {
     pub(crate) cluster_id: u64,
-    /// The newest snapshot according to the cluster's metadata.
-    pub(crate) recorded: Option<CompletedSnapshot>,
-    /// The position of the most recently restored snapshot.
-    pub(crate) restored: Option<Position>,
+    /// What the cluster's metadata remembers about its snapshots and restores.
+    pub(crate) records: SnapshotRecords,
+    /// Whether the cluster's metadata has allocations now.
+    pub(crate) has_allocations: bool,
     /// The listings, in order of preference. Each file is read from the first location that has a
     /// valid copy.
     pub(crate) places: Vec<Place>,
@@ -102,14 +107,23 @@ pub(crate) enum NoChoice {
     /// A file that we may need can't be used, for example because of an I/O error. We can't skip
     /// it, since it isn't known to be damaged.
     File(FileError),
-    /// All snapshots are damaged, or there are none.
+    /// All snapshots are damaged or discarded, or there are none.
     Nothing,
     /// The newest available snapshot is empty, and the real data is probably in a snapshot that we
     /// have skipped or can't see.
     OnlyEmpty(Box<Meta>),
     /// Only an earlier cluster with the same name has non-empty snapshots. We won't restore those
-    /// automatically until an operator has restored the newest of them once.
+    /// automatically until an operator has restored one of them.
     Predecessor,
+    /// Both this cluster and an earlier one that it doesn't descend from have saved data. Holds the
+    /// newest snapshot of each.
+    Rivals { own: PathBuf, earlier: PathBuf },
+    /// The newest snapshot has no allocation table, so restoring it would erase all names. `older`
+    /// is the newest snapshot that has allocations.
+    NoTable {
+        newest: PathBuf,
+        older: Option<PathBuf>,
+    },
     /// Several unrelated earlier clusters have snapshots under this name. Holds the newest snapshot
     /// of each.
     Ambiguous(Vec<SnapshotEntry>),
@@ -131,23 +145,18 @@ impl Survey {
         }
         let choice = self.choose_listed(verify)?;
         let has_skipped = has_failed_listing || !choice.passed_over.is_empty();
-        let might_miss_memory = (self.trigger == RestoreTrigger::SkipUnavailable && has_skipped)
-            || self.foreign_restore_after(&choice.meta).is_some();
+        let might_miss_memory = self.trigger == RestoreTrigger::SkipUnavailable && has_skipped;
         if choice.is_empty && might_miss_memory {
             return Err(NoChoice::OnlyEmpty(Box::new(choice.meta)));
         }
         Ok(choice)
     }
 
-    /// If this cluster took the snapshot `meta` and was later restored from a snapshot of another
-    /// cluster, returns that cluster's ID.
-    pub(crate) fn foreign_restore_after(&self, meta: &Meta) -> Option<u64> {
-        let restored = self.restored?;
-        // An ID of 0 means that the cluster is unknown.
-        let is_foreign = ![0, self.cluster_id].contains(&restored.cluster_id);
-        let is_later =
-            meta.belongs_to(self.cluster_id) && !meta.lineage.ancestors.contains(&restored);
-        (is_foreign && is_later).then_some(restored.cluster_id)
+    /// Returns this cluster's newest snapshot, if a restore has discarded it.
+    pub(crate) fn discarded(&self) -> Option<&SnapshotEntry> {
+        let own = self.newest_first(|meta| meta.belongs_to(self.cluster_id));
+        let &(entry, meta) = own.first()?;
+        (!self.is_since_restore(meta) && self.restores_since(meta).is_none()).then_some(entry)
     }
 
     /// Returns the names of damaged snapshot files that have no intact copy, and that might have
@@ -157,7 +166,8 @@ impl Survey {
     /// which snapshot is the newest. If the chosen snapshot is empty, any damaged file could hold
     /// the real data.
     pub(crate) fn unranked<F>(&self, choice: &Choice<F>) -> BTreeSet<&str> {
-        let is_newest_known = self.recorded.is_some() && choice.meta.belongs_to(self.cluster_id);
+        let is_newest_known = self.records.recovery_point().is_some()
+            && self.related_clusters().contains(&choice.meta.cluster_id);
         let mut names = BTreeSet::new();
         for (_, entry) in self.entries() {
             let could_be_newer = entry.meta.is_none() && !is_newest_known;
@@ -194,18 +204,86 @@ impl Survey {
             verify,
             valid: HashMap::new(),
         };
-        let own = self.newest_first(|meta| meta.belongs_to(self.cluster_id));
-        if own.is_empty() && self.recorded.is_none() {
+        let history = self.history();
+        let recorded = self.records.recovery_point();
+        if history.is_empty() && recorded.is_none() {
             return self.choose_of_predecessor(&mut copies);
         }
-        let own = self.choose_among(&own, self.recorded.as_ref(), &mut copies)?;
-        if !self.is_successor() {
+        let own = self.choose_among(&history, recorded, &mut copies)?;
+
+        let related = self.related_clusters();
+        let is_related = |meta: &Meta| related.contains(&meta.cluster_id);
+        let Some(earlier) = self.newest_with_memory(|meta| !is_related(meta)) else {
+            return Ok(own);
+        };
+        let Some(with_memory) = self.newest_with_memory(is_related) else {
+            // That is typical after rebuilding a cluster on new machines following a disaster.
+            let mut choice = self.choose_of_predecessor(&mut copies)?;
+            choice.passed_over.extend(own.passed_over);
+            choice.uncertainty = own.uncertainty.or(choice.uncertainty);
+            return Ok(choice);
+        };
+        if self.trigger == RestoreTrigger::Automatic || !own.meta.belongs_to(self.cluster_id) {
             return Ok(own);
         }
-        let mut choice = self.choose_of_predecessor(&mut copies)?;
-        choice.passed_over.extend(own.passed_over);
-        choice.uncertainty = own.uncertainty.or(choice.uncertainty);
-        Ok(choice)
+        let chosen = self.newest_with_memory(|meta| meta.cut == own.meta.cut);
+        Err(NoChoice::Rivals {
+            own: chosen.unwrap_or(with_memory).path.clone(),
+            earlier: earlier.path.clone(),
+        })
+    }
+
+    /// Returns the snapshots that lost memory can come back from, the best one first. Those since
+    /// the last restore precede the restored one, which precedes the ones that it descends from.
+    fn history(&self) -> Vec<(&SnapshotEntry, &Meta)> {
+        let mut history = self.newest_first(|meta| self.is_since_restore(meta));
+        if history.is_empty() && self.records.newest_since_restore().is_none() {
+            return self.newest_first(|meta| self.records.restored() == Some(meta.position()));
+        }
+        let mut earlier = self.newest_first(|meta| {
+            !self.is_since_restore(meta) && self.restores_since(meta).is_some()
+        });
+        earlier.sort_by_key(|(_, meta)| self.restores_since(meta));
+        history.extend(earlier);
+        history
+    }
+
+    /// Whether this cluster has made the snapshot, and has not been restored since.
+    fn is_since_restore(&self, meta: &Meta) -> bool {
+        meta.belongs_to(self.cluster_id) && meta.lineage.timeline >= self.records.timeline
+    }
+
+    /// Returns the number of restores that lead from an earlier timeline's snapshot to the current
+    /// memory, or `None` if the memory doesn't descend from that snapshot.
+    fn restores_since(&self, meta: &Meta) -> Option<usize> {
+        let mut ancestors = self.records.ancestors.iter();
+        Some(ancestors.position(|ancestor| ancestor.includes(&meta.position()))? + 1)
+    }
+
+    /// Returns the IDs of this cluster and of those whose data it has inherited through restores.
+    /// They include 0, which stands for an unknown ID.
+    fn related_clusters(&self) -> BTreeSet<u64> {
+        let mut related = BTreeSet::new();
+        let mut pending = vec![0, self.cluster_id];
+        pending.extend(self.records.ancestors.iter().map(|at| at.cluster_id));
+        while let Some(id) = pending.pop() {
+            if !related.insert(id) {
+                continue;
+            }
+            for (_, meta) in self.snapshots().filter(|(_, meta)| meta.cluster_id == id) {
+                pending.extend(meta.lineage.ancestors.iter().map(|at| at.cluster_id));
+            }
+        }
+        related
+    }
+
+    /// Returns the newest non-empty snapshot among the wanted ones. Log positions only order the
+    /// snapshots of one cluster, so we take the youngest cluster, whose ID is the highest.
+    fn newest_with_memory(&self, is_wanted: impl Fn(&Meta) -> bool) -> Option<&SnapshotEntry> {
+        let snapshots = self.newest_first(is_wanted).into_iter();
+        let with_memory = snapshots.filter(|(entry, _)| entry.has_memory);
+        let (entry, _) = with_memory.min_by_key(|(_, meta)| std::cmp::Reverse(meta.cluster_id))?;
+        Some(entry)
     }
 
     /// Returns the given cluster's newest complete snapshot that has no poisoned blocks.
@@ -220,15 +298,6 @@ impl Survey {
     pub(crate) fn has_other_cluster(&self) -> bool {
         self.snapshots()
             .any(|(entry, meta)| entry.has_memory && !meta.belongs_to(self.cluster_id))
-    }
-
-    /// Whether all non-empty snapshots belong to other clusters with the same name. That is typical
-    /// after rebuilding a cluster on new machines following a disaster.
-    fn is_successor(&self) -> bool {
-        let has_memory = self
-            .snapshots()
-            .any(|(entry, meta)| entry.has_memory && meta.belongs_to(self.cluster_id));
-        !has_memory && self.has_other_cluster()
     }
 
     /// Finds the ID of the earlier cluster that this one replaces. The candidates are other
@@ -265,28 +334,32 @@ impl Survey {
     ) -> Result<Choice<F>, NoChoice> {
         let predecessor = self.predecessor()?;
         let snapshots = self.newest_first(|meta| meta.cluster_id == predecessor);
-        let newest = snapshots.first().map(|(_, meta)| meta.position());
-        if self.trigger == RestoreTrigger::Automatic && newest != self.restored {
+        if self.trigger == RestoreTrigger::Automatic {
             return Err(NoChoice::Predecessor);
         }
         self.choose_among(&snapshots, None, copies)
     }
 
     /// Chooses the first snapshot in `newest_first` whose files are all intact. `recorded` is the
-    /// newest snapshot according to the cluster's metadata.
+    /// position of the newest snapshot according to the cluster's metadata.
     fn choose_among<F>(
         &self,
         newest_first: &[(&SnapshotEntry, &Meta)],
-        recorded: Option<&CompletedSnapshot>,
+        recorded: Option<Position>,
         copies: &mut Copies<'_, F, impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>>,
     ) -> Result<Choice<F>, NoChoice> {
         let mut passed_over = Vec::new();
-        for &(entry, meta) in newest_first {
+        for (index, &(entry, meta)) in newest_first.iter().enumerate() {
             let Some(files) = copies.chain_of(meta.cut).map_err(NoChoice::File)? else {
                 passed_over.push(entry.name.clone());
                 continue;
             };
-            let missed = recorded.filter(|recorded| recorded.position.is_after(&meta.position()));
+            self.check_table(entry, meta, &newest_first[index..])?;
+            let missed = self.records.newest_since_restore().filter(|made| {
+                let is_later =
+                    !self.is_since_restore(meta) || made.position.is_after(&meta.position());
+                recorded == Some(made.position) && is_later
+            });
             passed_over.extend(missed.map(|missed| missed.name.clone()));
             passed_over.sort();
             passed_over.dedup();
@@ -300,6 +373,32 @@ impl Survey {
             });
         }
         Err(NoChoice::Nothing)
+    }
+
+    /// Fails if the snapshot `meta` has no allocation table although there are allocations to lose,
+    /// either in the metadata or in one of the `older` snapshots. We do accept the snapshot if an
+    /// operator has already restored it by name.
+    fn check_table(
+        &self,
+        entry: &SnapshotEntry,
+        meta: &Meta,
+        older: &[(&SnapshotEntry, &Meta)],
+    ) -> Result<(), NoChoice> {
+        // A damaged copy is listed without its table, so we look at all copies.
+        let has_table = self
+            .snapshots()
+            .any(|(copy, other)| other.cut == meta.cut && copy.allocations.is_some());
+        if has_table || self.records.restored() == Some(meta.position()) {
+            return Ok(());
+        }
+        let older = older.iter().find(|(older, _)| older.allocations > Some(0));
+        if older.is_none() && !self.has_allocations {
+            return Ok(());
+        }
+        Err(NoChoice::NoTable {
+            newest: entry.path.clone(),
+            older: older.map(|(older, _)| older.path.clone()),
+        })
     }
 
     /// Whether the snapshot with the ID `cut` is empty, meaning that neither its own file nor any

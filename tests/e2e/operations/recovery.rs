@@ -6,7 +6,7 @@ use std::process::Command;
 
 use mcomp_client::{Cluster as Client, Options};
 use mcomp_wire::control::RestoreBegin;
-use mcomp_wire::lineage::SnapshotEvent;
+use mcomp_wire::lineage::{MAX_ANCESTORS, SnapshotEvent};
 use mcomp_wire::{Kind, Role};
 use serde_json::Value;
 use uuid::Uuid;
@@ -15,6 +15,7 @@ use super::reboots::{reboot, setup, wait_for_restores};
 use super::signals::edit;
 use super::{random_bytes, text};
 use crate::harness::{Cluster, Setup, Target, wait_until};
+use crate::snapshots::disk_full::limit_file_size;
 
 /// The folder of a snapshot process that has a disk of its own.
 fn disk(cluster: &Cluster, id: u32) -> PathBuf {
@@ -313,8 +314,10 @@ fn a_restored_successor_does_not_go_back_to_its_empty_snapshot() {
     let hidden = cluster.dir.path().join("hidden");
     fs::rename(&copy, &hidden).expect("a file");
     reboot(&mut cluster, &[0]);
-    wait_for_blocker(&cluster, "and it is empty");
-    cluster.exits(69, &["restore", "latest"]);
+    wait_until("health misses the file", || {
+        health(&cluster).contains("that was last restored")
+    });
+    cluster.exits(1, &["restore", "latest"]);
     fs::rename(&hidden, &copy).expect("a file");
     wait_for_restores(&cluster, 1);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
@@ -420,6 +423,7 @@ fn the_next_master_completes_an_automatic_restore() {
 fn a_rewound_log_does_not_make_new_snapshots_old() {
     let mut cluster = setup(1, 1).with("backup = 'backup'").start();
     cluster.wait_until_ready();
+    cluster.allocate_and_free();
     save(&cluster, "one");
     let (metadata, image) = (cluster.metadata_dir(), cluster.dir.path().join("image"));
     cluster.stop_server(0);
@@ -450,4 +454,117 @@ fn a_rewound_log_does_not_make_new_snapshots_old() {
     save(&cluster, "new");
     cluster.ok(&["restore", "latest"]);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+#[test]
+fn a_reboot_does_not_undo_a_restore() {
+    let mut cluster = setup(1, 1).start();
+    cluster.wait_until_ready();
+    let [older, restored, discarded] = ["one", "two", "bad"].map(|word| save(&cluster, word));
+    cluster.ok(&["restore", &restored]);
+    cluster.ok(&["snapshot", "prune", "--all", "--keep", "1"]);
+    assert!(!Path::new(&older).exists());
+    reboot(&mut cluster, &[0]);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"two");
+    let notes = text(cluster.exits(0, &["restore", "latest"]).stderr);
+    assert!(notes.contains(&discarded), "{notes}");
+
+    // Nor does the discarded snapshot stand in for a later one that is damaged.
+    fs::write(save(&cluster, "new"), "damaged").expect("a file");
+    reboot(&mut cluster, &[0]);
+    wait_for_restores(&cluster, 2);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"two");
+
+    fs::remove_file(&restored).expect("a snapshot");
+    reboot(&mut cluster, &[0]);
+    wait_until("health misses the file", || {
+        health(&cluster).contains("that was last restored")
+    });
+    cluster.exits(69, &["read", "0", "3"]);
+    cluster.ok(&["restore", &discarded]);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"bad");
+}
+
+#[test]
+fn a_restored_snapshot_of_a_cluster_with_another_name_comes_back() {
+    let [other, mut cluster] = [(); 2].map(|()| setup(1, 1).start());
+    other.wait_until_ready();
+    cluster.wait_until_ready();
+    save(&cluster, "bad");
+    let copy = cluster.snapshot_dir().join("copy.mcs");
+    fs::copy(save(&other, "far"), &copy).expect("a file");
+    cluster.ok(&["restore", "copy.mcs", "--foreign"]);
+    reboot(&mut cluster, &[0]);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"far");
+}
+
+#[test]
+fn the_snapshot_folder_leads_a_new_cluster_to_its_predecessor() {
+    const NOTE: &str = "the snapshot folder has snapshots of an earlier cluster";
+    let mut cluster = setup(1, 1).start();
+    cluster.wait_until_ready();
+    let earlier = save(&cluster, "old");
+    assert!(!health(&cluster).contains(NOTE));
+    cluster.kill_snapshotter(0);
+    cluster.stop_server(0);
+    cluster.ok(&["purge"]);
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    cluster.wait_until_ready();
+    assert!(text(cluster.ok(&["health"])).contains(NOTE));
+    cluster.ok(&["snapshot", "create"]);
+    let command = wait_for_blocker(&cluster, NOTE);
+    let notes = run_as_printed(&cluster, &format!("{command} --dry-run"));
+    assert!(notes.contains(&earlier), "{notes}");
+
+    let own = save(&cluster, "few");
+    let error = text(cluster.exits(65, &["restore", "latest"]).stderr);
+    assert!(error.contains(&own) && error.contains(&earlier), "{error}");
+    reboot(&mut cluster, &[0]);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"few");
+
+    // The cluster remembers its descent for longer than it remembers its own restores.
+    cluster.ok(&["restore", &earlier]);
+    assert!(!health(&cluster).contains(NOTE));
+    for _ in 0..=MAX_ANCESTORS {
+        save(&cluster, "new");
+        cluster.ok(&["snapshot", "prune", "--all", "--keep", "1"]);
+        cluster.ok(&["restore", "latest"]);
+    }
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+#[test]
+fn timed_a_snapshot_without_names_is_restored_only_by_its_name() {
+    for has_older in [true, false] {
+        let mut cluster = setup(1, 1).start();
+        cluster.wait_until_ready();
+        cluster.ok(&["alloc", "64", "--name", "ledger"]);
+        let older = has_older.then(|| save(&cluster, "old"));
+        cluster.ok(&["write", "0", "new"]);
+        limit_file_size(cluster.server_pid(0), Some(1));
+        let allocated = cluster.run(&["--timeout", "1s", "alloc", "1"]);
+        assert!(!allocated.status.success(), "the log cannot grow");
+        let error = text(cluster.exits(65, &["snapshot", "create"]).stderr);
+        let newest = error.split(' ').find(|word| word.ends_with(".mcs"));
+        let newest = newest.expect("a path");
+
+        reboot(&mut cluster, &[0]);
+        wait_until("health gives the reason", || {
+            health(&cluster).contains("would erase all names")
+        });
+        let error = text(cluster.exits(65, &["restore", "latest"]).stderr);
+        assert!(error.contains(newest), "{error}");
+        if let Some(older) = older {
+            assert!(error.contains(&older), "{error}");
+            cluster.ok(&["restore", &older]);
+            assert_eq!(cluster.ok(&["read", "ledger", "3"]), b"old");
+        }
+        cluster.ok(&["restore", newest]);
+        cluster.ok(&["restore", "latest"]);
+        assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+    }
 }

@@ -54,11 +54,20 @@ impl Meta {
 
     /// Returns the `Lineage::ancestors` that later snapshots get if this one is restored: this
     /// snapshot, followed by its own ancestors, up to the maximum length.
+    ///
+    /// Every reboot can add an ancestor. We drop our own before that of an earlier cluster, or that
+    /// cluster's snapshots would eventually look unrelated to ours.
     pub(crate) fn ancestors_after_restore(&self) -> Vec<Position> {
-        let earlier = self.lineage.ancestors.iter().copied();
-        std::iter::once(self.position())
-            .chain(earlier)
-            .take(MAX_ANCESTORS)
-            .collect()
+        let mut ancestors = vec![self.position()];
+        ancestors.extend(&self.lineage.ancestors);
+        if let [.., last_kept, oldest] = ancestors[..]
+            && ancestors.len() > MAX_ANCESTORS
+            && last_kept.cluster_id == self.cluster_id
+            && oldest.cluster_id != self.cluster_id
+        {
+            ancestors.remove(MAX_ANCESTORS - 1);
+        }
+        ancestors.truncate(MAX_ANCESTORS);
+        ancestors
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! The choice, its confirmation, the records and the retention are the product code. Files are
 //! entries in lists. The oracle knows the true order of all snapshots, and checks after each step:
-//! - the memory comes back from the newest complete snapshot that exists anywhere;
+//! - the memory comes back from the newest complete snapshot that exists anywhere, and that no
+//!   restore has discarded;
 //! - it stays closed only with a reason, and no longer than the faults and the confirmation last;
 //! - pruning never takes that snapshot, and removes only true ancestors of a valid file in the same
 //!   place.
@@ -12,7 +13,7 @@ use std::io;
 
 use fastrand::Rng;
 use mcomp_test_support::scale::scaled;
-use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
+use mcomp_wire::lineage::{CompletedSnapshot, SnapshotEvent};
 
 use super::*;
 use crate::file::{
@@ -43,6 +44,8 @@ enum Mutant {
     StoreNeverLies,
     NoTimelines,
     PruneWithoutVerifying,
+    NoRecordOfTheRestore,
+    LateCopyPrunes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,6 +73,8 @@ struct Snapshot {
     parent: Option<usize>,
     /// The last snapshot that was made of its memory, or restored into it.
     previous: Option<usize>,
+    /// The snapshots that no restore had discarded at its time, oldest first, ending with itself.
+    history: Vec<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -96,6 +101,10 @@ struct World<'a> {
     cut_epoch: u64,
     restore_epoch: u64,
     previous: Option<usize>,
+    /// The snapshots that no restore has discarded, oldest first.
+    history: Vec<usize>,
+    /// The restored snapshot, until another one is made.
+    just_restored: Option<usize>,
 }
 
 // The oracle is an invariant check, whose message only a failing test prints.
@@ -119,6 +128,8 @@ fn run(seed: u64, mutant: Option<Mutant>, tally: &mut Tally) -> Verdict {
         cut_epoch: 1,
         restore_epoch: 1,
         previous: None,
+        history: Vec::new(),
+        just_restored: None,
     };
     (0..STEPS).try_for_each(|_| world.step())?;
     world.lose_power()
@@ -179,6 +190,8 @@ impl World<'_> {
             return Ok(());
         };
         let serial = self.snapshots.len();
+        self.history.push(serial);
+        self.just_restored = None;
         let snapshot = self.cut(process);
         let made = CompletedSnapshot {
             name: snapshot.entry.name.clone(),
@@ -272,6 +285,7 @@ impl World<'_> {
             meta,
             parent,
             previous: self.previous,
+            history: self.history.clone(),
         }
     }
 
@@ -296,7 +310,11 @@ impl World<'_> {
                 });
             }
         }
-        self.prune(STORE, Some(self.snapshots[newest].meta.cut))
+        let meta = &self.snapshots[newest].meta;
+        if meta.restore_epoch != self.restore_epoch && self.mutant != Some(Mutant::LateCopyPrunes) {
+            return Ok(());
+        }
+        self.prune(STORE, Some(meta.cut))
     }
 
     fn prune(&mut self, place: usize, head: Option<Uuid>) -> Verdict {
@@ -308,6 +326,7 @@ impl World<'_> {
             owner: head.map(|_| CLUSTER_ID),
             head,
             verifies_all: false,
+            recovery_point: None,
         };
         let verify = |name: &str| match self.mutant {
             Some(Mutant::PruneWithoutVerifying) => Ok(()),
@@ -390,8 +409,11 @@ impl World<'_> {
                     uncertainty: Some(_),
                     ..
                 }) => self.tally.uncertain_choices += 1,
-                // The operator accepts the loss.
-                Err(NoChoice::Nothing) if newest.is_none() => return Ok(()),
+                // The operator names another file if one is left, or else accepts the loss.
+                Err(NoChoice::Nothing) if newest.is_none() => {
+                    self.roll_back_by_hand();
+                    return Ok(());
+                }
                 Err(_) if !is_quiet => self.tally.waits += 1,
                 other => {
                     return Err(format!(
@@ -412,6 +434,8 @@ impl World<'_> {
             rollback: None,
         });
         self.restore_epoch = self.log_index;
+        self.history = self.snapshots[serial].history.clone();
+        self.just_restored = Some(serial);
         self.previous = Some(serial);
     }
 
@@ -439,17 +463,17 @@ impl World<'_> {
                 may_hide_good_copy: place == STORE && self.mutant != Some(Mutant::StoreNeverLies),
             }
         };
-        let recorded = self
-            .records
-            .newest
-            .clone()
-            .filter(|_| self.mutant != Some(Mutant::NoRecordOfTheNewest));
-        let restored = self.records.ancestors.first().copied();
+        let mut records = self.records.clone();
+        match self.mutant {
+            Some(Mutant::NoRecordOfTheNewest) => records.newest = None,
+            Some(Mutant::NoRecordOfTheRestore) => records.timeline = 0,
+            _ => {}
+        }
         let places = (0..=STORE).map(place).collect();
         Survey {
             cluster_id: CLUSTER_ID,
-            recorded,
-            restored,
+            records,
+            has_allocations: false,
             places,
             trigger: RestoreTrigger::Automatic,
         }
@@ -504,9 +528,11 @@ impl World<'_> {
 /// The oracle.
 impl World<'_> {
     fn newest_complete(&self) -> Option<usize> {
-        (0..self.snapshots.len())
-            .rev()
-            .find(|serial| self.is_complete(*serial))
+        let is_complete = |serial: &usize| self.is_complete(*serial);
+        match self.just_restored {
+            Some(restored) => Some(restored).filter(is_complete),
+            None => self.history.iter().copied().rfind(is_complete),
+        }
     }
 
     fn is_complete(&self, serial: usize) -> bool {
@@ -585,6 +611,8 @@ fn wrong_versions_are_detected() {
         StoreNeverLies,
         NoTimelines,
         PruneWithoutVerifying,
+        NoRecordOfTheRestore,
+        LateCopyPrunes,
     ] {
         let is_detected =
             (0..HISTORIES).any(|seed| run(seed, Some(mutant), &mut Tally::default()).is_err());

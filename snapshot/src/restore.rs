@@ -41,7 +41,7 @@ use self::load::{Loader, connect_for_restore};
 use self::reserve::{Demand, reserved_parts};
 use crate::SnapshotError;
 use crate::cut_coordinator::next_epoch;
-use crate::file::{Chain, Mac, PoisonedBlocks, SavedAllocation, Unsigned};
+use crate::file::{Chain, Mac, Meta, PoisonedBlocks, SavedAllocation, Unsigned};
 use crate::members::current_config;
 use crate::s3::SnapshotPath;
 use crate::trust::{check_origin, keys_for_file};
@@ -145,7 +145,7 @@ impl Restore {
     /// - [`SnapshotError::File`] if a file is invalid or unsigned, or if the snapshot has poisoned
     ///   blocks and the cluster is replicated.
     /// - [`SnapshotError::DoesNotFit`] if a non-zero byte or a poisoned block lies beyond the
-    ///   cluster's address space.
+    ///   cluster's address space, unless the removal of a server has just given it up.
     /// - [`SnapshotError::NoRoom`] if an allocation does.
     pub fn prepare(
         config: &Config,
@@ -195,7 +195,7 @@ impl Restore {
             chain.reject_poisoned("replicated memory")?;
         }
         let meta = chain.meta();
-        let poisoned_blocks = chain.poisoned_blocks().count();
+        let poisoned_blocks = chain.poisoned_blocks().within(0..config.space()).count();
         let newest_unpoisoned = if poisoned_blocks > 0 {
             find_unpoisoned(&chain)
         } else {
@@ -217,7 +217,7 @@ impl Restore {
             macs,
         };
         let end = plan.non_zero_end.max(chain.poisoned_blocks().end());
-        if end > plan.target_bytes {
+        if end > plan.target_bytes && !is_last_before_removal(config, meta) {
             return Err(SnapshotError::DoesNotFit {
                 end,
                 space: plan.target_bytes,
@@ -265,7 +265,7 @@ impl Restore {
     /// Returns the installation that keeps all addresses, with the allocations in `table`.
     pub(crate) fn installation(&self, table: Vec<SavedAllocation>) -> Installation<'_> {
         let k = self.config.k();
-        // [`Restore::prepare`] has checked that any bytes beyond the last server are zero.
+        // [`Restore::prepare`] has checked that we can drop any bytes beyond the last server.
         let starts = (0..self.config.n()).map(|server| u64::from(server) * k);
         Installation {
             config: &self.config,
@@ -403,9 +403,8 @@ impl Installation<'_> {
             Err(error @ SnapshotError::File(_)) if self.is_new => return Err(error),
             loaded => loaded.map_err(left_closed)?,
         }
-        target
-            .poison(&restore, self.chain.poisoned_blocks())
-            .map_err(left_closed)?;
+        let poisoned = self.chain.poisoned_blocks().within(0..self.config.space());
+        target.poison(&restore, &poisoned).map_err(left_closed)?;
         begin_timeline(&cluster, self.chain, rollback).map_err(left_closed)?;
         let index = reset.commit().map_err(left_closed)?;
         // The servers may have lost their restore epoch along with their memory, while clients
@@ -425,6 +424,18 @@ impl Installation<'_> {
             took_us,
         })
     }
+}
+
+/// Whether a snapshot with more addresses than the cluster is still its recovery point. `mcomp
+/// member remove` has then taken it, and the servers have found that the unallocated bytes in the
+/// removed range were freed, or were told to discard them. We don't know that of an older snapshot.
+fn is_last_before_removal(config: &Config, meta: &Meta) -> bool {
+    if meta.cluster != config.name() || meta.k_bytes != config.k() {
+        return false;
+    }
+    let records = connect_for_restore(config, Role::Admin)
+        .and_then(|cluster| cluster.admin().snapshot_records());
+    records.is_ok_and(|records| records.recovery_point() == Some(meta.position()))
 }
 
 /// Builds the error for a restore that failed after it had become irreversible, so that the memory

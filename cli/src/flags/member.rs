@@ -114,6 +114,8 @@ left. A dead server can be removed too, but without replicas that requires --dis
 the machine of any other server, remove the last server, and move the other one to the machine \
 that this frees.
 
+If the cluster takes snapshots, the command saves one that fits the remaining servers.
+
 The removed server deletes its memory and its log, and exits by itself. The others restart \
 briefly, and finish the removal even if this command is interrupted. To resume waiting, run it \
 again with the ID.

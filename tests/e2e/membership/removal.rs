@@ -314,6 +314,7 @@ fn a_cluster_shrinks_to_one_server_and_restores_what_fits() {
     }
     cluster.stop_server(0);
     cluster.start_server(0);
+    cluster.ok(&["fill", "0", "4096", "0"]);
     cluster.ok(&["alloc", "8"]);
     assert!(
         fs::read_dir(cluster.metadata_dir())

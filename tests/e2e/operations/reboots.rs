@@ -226,19 +226,57 @@ fn the_newest_valid_snapshot_is_restored_and_never_zeros() {
     cluster.exits(69, &["read", "0", "3"]);
     cluster.ok(&["member", "accept-loss", "0"]);
 
-    let [_, newest] = ["old", "new"].map(|word| {
-        cluster.ok(&["write", "0", word]);
-        text(cluster.ok(&["snapshot", "create"]))
-    });
-    for (count, damaged, word) in [
-        (1, newest.clone(), b"new"),
-        (2, newest.replace("/snapshots/", "/backup/"), b"old"),
+    for (count, folders, word) in [
+        (1, &["/snapshots/"][..], b"new"),
+        (2, &["/snapshots/", "/backup/"], b"old"),
     ] {
-        let bytes = fs::read(&damaged).expect("a snapshot");
-        fs::write(damaged, &bytes[..bytes.len() - 1]).expect("a file");
+        let [_, newest] = ["old", "new"].map(|word| {
+            cluster.ok(&["write", "0", word]);
+            text(cluster.ok(&["snapshot", "create"]))
+        });
+        let bytes = fs::read(&newest).expect("a snapshot");
+        for folder in folders {
+            let damaged = newest.replace("/snapshots/", folder);
+            fs::write(damaged, &bytes[..bytes.len() - 1]).expect("a file");
+        }
         cluster.exits(65, &["snapshot", "verify", "latest"]);
         reboot(&mut cluster, &[0]);
         wait_for_restores(&cluster, count);
         assert_eq!(cluster.ok(&["read", "0", "3"]), word);
+    }
+}
+
+/// A small allocation shares its block, so snapshots keep its bytes even after it is freed.
+#[test]
+fn memory_comes_back_after_a_removal() {
+    for is_dead in [false, true] {
+        let mut cluster = setup(3, 1).start();
+        cluster.wait_until_ready();
+        for (name, server) in [("kept", "0"), ("freed", "2")] {
+            cluster.ok(&["alloc", "64", "--name", name, "--server", server]);
+            cluster.ok(&["write", name, "old"]);
+        }
+        cluster.ok(&["snapshot", "create"]);
+        cluster.ok(&["free", "freed"]);
+        cluster.ok(&["write", "kept", "new"]);
+        if is_dead {
+            cluster.kill_server(2);
+            cluster.ok(&["member", "remove", "2", "--discard"]);
+        } else {
+            cluster.kill_snapshotter(1);
+            let error = text(cluster.exits(69, &["member", "remove", "2"]).stderr);
+            assert!(error.contains("server 2 stays"), "{error}");
+            cluster.start_snapshotter(1);
+            cluster.ok(&["member", "remove", "2"]);
+            cluster.await_end_of_server(2);
+            let reply = cluster.ok(&["restore", "latest", "--dry-run", "--json"]);
+            let reply: serde_json::Value = serde_json::from_slice(&reply).expect("JSON");
+            assert!(reply["plan"]["non_zero_end"].as_u64() > Some(2 * K));
+        }
+        for count in 1..=2 {
+            reboot(&mut cluster, &[1]);
+            wait_for_restores(&cluster, count);
+            assert_eq!(cluster.ok(&["read", "kept", "3"]), b"new");
+        }
     }
 }

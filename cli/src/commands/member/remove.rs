@@ -3,11 +3,16 @@
 //! The command only submits the first Raft log entry, and the servers do the rest on their own (see
 //! `crates/meta/src/removal.rs`). It is therefore safe to interrupt, and running it again just
 //! resumes waiting.
+//!
+//! Earlier snapshots can have allocations on that server, and then don't fit into the smaller
+//! cluster. So we first take a new one, from which the memory can come back after a reboot. If the
+//! server's only copy of its memory is gone, we can take that snapshot only afterwards.
 
+use anyhow::Context;
 use mcomp_client::admin::{ServerState, ServerStatus};
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error};
-use mcomp_config::format_size;
+use mcomp_config::{Config, format_size};
 use serde_json::json;
 
 use super::add::members_of;
@@ -31,9 +36,23 @@ pub(super) fn remove(
         .or_else(|| unfinished_removal(&report, &statuses))
         .unwrap_or(report.shape.servers() - 1);
     let mut in_time = true;
+    let mut needs_snapshot = takes_snapshots(&config, &cluster)?;
     if !is_removed(&report, id) {
         if id + 1 == report.shape.servers() && id >= config.replicas() {
             check_servers(&cluster, &report, config.replicas(), discard)?;
+            let is_readable =
+                config.replicas() > 1 || statuses.get(id as usize).is_some_and(is_serving);
+            // With allocations, the servers reject the removal, and a snapshot would be wasted.
+            if needs_snapshot
+                && is_readable
+                && report.open_removal().is_none()
+                && !has_allocations(&cluster, id, config.k())?
+            {
+                save(globals, &config).with_context(|| {
+                    format!("server {id} stays, because the snapshot before its removal has failed")
+                })?;
+                needs_snapshot = false;
+            }
         }
         if discard || report.open_removal().is_none_or(|check| check.server != id) {
             cluster
@@ -59,6 +78,14 @@ pub(super) fn remove(
     } else {
         in_time
     };
+    if done && needs_snapshot {
+        save(globals, &config).with_context(|| {
+            format!(
+                "server {id} is removed, but earlier snapshots might no longer fit, so run `mcomp \
+                 snapshot create` until it succeeds"
+            )
+        })?;
+    }
     let n = report.shape.n.min(id);
     let space = u64::from(n) * config.k();
     if globals.json {
@@ -92,6 +119,33 @@ pub(super) fn remove(
         ));
     }
     Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
+}
+
+/// Whether the cluster is set up for snapshots, or has been given one by hand.
+fn takes_snapshots(config: &Config, cluster: &Cluster) -> Result<bool, Error> {
+    if config.servers().iter().all(|one| one.snapshot.is_none()) {
+        return Ok(false);
+    }
+    let settings = config.snapshot();
+    Ok(settings.needs_processes()
+        || settings.restore_on_loss
+        || cluster.admin().snapshot_records()?.newest.is_some())
+}
+
+fn has_allocations(cluster: &Cluster, id: u32, k: u64) -> Result<bool, Error> {
+    let allocations = cluster.allocations_and_children()?;
+    Ok(allocations.iter().any(|one| one.servers(k).contains(&id)))
+}
+
+fn save(globals: &Globals, config: &Config) -> anyhow::Result<()> {
+    let mut bar = progress::bar("Saving", globals);
+    let is_incremental = true;
+    let created = mcomp_snapshot::create(config, is_incremental, &mut |progress| {
+        bar(progress.done, progress.total);
+    })?;
+    drop(bar);
+    globals.note(format_args!("saved {}", created.path));
+    Ok(())
 }
 
 fn is_removed(report: &MembersReport, id: u32) -> bool {

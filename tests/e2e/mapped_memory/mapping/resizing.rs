@@ -89,7 +89,7 @@ fn grow_move_and_shrink(replicas: u32) {
         }
         for id in (FIRST..MOST).rev() {
             load.use_servers(id);
-            beside_a_snapshot(&cluster, || cluster.ok(&["member", "remove"]));
+            beside_a_snapshot(&cluster, || save_with(&cluster, &["member", "remove"]));
             targets[id as usize].await_end();
             take_snapshot(&cluster);
         }
@@ -110,10 +110,15 @@ fn move_server(cluster: &mut Cluster, id: u32) -> Target {
     target
 }
 
-/// On a busy machine, the pager can return its blocks too late for a cut, which says "try again".
 fn take_snapshot(cluster: &Cluster) {
+    save_with(cluster, &["snapshot", "create"]);
+}
+
+/// Runs a command that saves a snapshot. On a busy machine, the pager can return its blocks too
+/// late for a cut, which says "try again".
+fn save_with(cluster: &Cluster, command: &[&str]) {
     wait_at_most(TIMEOUT, "a snapshot is saved", || {
-        let output = cluster.run(&["snapshot", "create"]);
+        let output = cluster.run(command);
         let is_late = String::from_utf8_lossy(&output.stderr).contains("has not returned mapped");
         assert!(output.status.success() || is_late, "{output:?}");
         output.status.success()

@@ -265,7 +265,7 @@ impl Cluster {
         &self,
         kind: Kind,
         encode: impl Fn() -> Vec<u8>,
-        deadline: Instant,
+        mut deadline: Instant,
         purpose: Purpose,
     ) -> Result<A, MetadataCallError> {
         let outages = self.outages();
@@ -273,6 +273,7 @@ impl Cluster {
         let first = pool.preferred.load(Relaxed);
         let mut failed: Option<MetadataCallError> = None;
         let began = Instant::now();
+        let timeout = deadline.saturating_duration_since(began);
         let mut last_contact = began;
         for attempt in 0.. {
             // Read the server count on every attempt, because a failure might have refreshed the
@@ -298,6 +299,21 @@ impl Cluster {
                         self.prefer_leader();
                     }
                     return Ok(reply);
+                }
+                // Like a paused write, the command waits until the cluster ends or goes on.
+                Err(MetadataCallError::Rejected(status @ Status::Paused, message)) => {
+                    let error = match outages.wait_for_snapshot(began) {
+                        Ok(true) => {
+                            last_contact = Instant::now();
+                            deadline = last_contact + timeout;
+                            continue;
+                        }
+                        Ok(false) => MetadataCallError::Unreachable(
+                            self.pool(server).label().rejected(status, message),
+                        ),
+                        Err(_) => MetadataCallError::Cancelled(Outcome::Fail),
+                    };
+                    return Err(after_failure(&failed, error));
                 }
                 Err(MetadataCallError::Rejected(status, message)) if may_be_done => {
                     return Err(MetadataCallError::RejectedLate(status, message));

@@ -26,7 +26,6 @@ from support import (
     program,
     run,
     stop_pid,
-    stop_unless_exited,
     wait_until,
 )
 
@@ -173,70 +172,52 @@ def test_a_successor_resumes_from_the_newest_state(name, tmp_path, ending):
     assert mcomp.attach("table")[-1] == 2
 
 
-def pause_during_the_exit_snapshot(name, folder, end):
-    """Returns an array, and the paused controller of a cluster that has saved only its 1s.
-
-    `end` gets the controller, and must make it stop. We start over if it is faster than we are.
-    """
-    for _ in range(10):
-        shutil.rmtree(folder, ignore_errors=True)
-        cluster = mcomp.scratch(name=name, resume=folder)
-        mcomp.put("ballast", np.random.default_rng(0).random(4 << 20))
-        steps = mcomp.create("steps", 1, "i8", fill_value=1)
-        controller = processes_of(name)[0]
-        end(controller)
-        wait_until(lambda: any(folder.glob("*.tmp")) or any(folder.glob("*.mcs")), interval=0)
-        with contextlib.suppress(psutil.NoSuchProcess):
-            stop_unless_exited(controller.pid)
-            if not any(folder.glob("*.mcs")):
-                wait_until(lambda: any(folder.glob("*.mcs")))
-                return steps, controller
-            controller.resume()
-        cluster.stop()
-    pytest.fail("the exit snapshot was always too fast")
+WRITER = """
+import itertools, os, mcomp
+mcomp.connect(name={name!r})
+steps = mcomp.attach("steps")
+if {change!r} == "store":
+    steps = steps.map().__enter__()
+for step in itertools.count(1):
+    if {change!r} == "create":
+        mcomp.create(f"step-{{step}}", 1)
+    else:
+        steps[0] = step
+    os.pwrite(1, b"%20d" % step, 0)
+"""
 
 
-@pytest.mark.parametrize("change", ["none", "write", "remove"])
-def test_sigterm_saves_what_has_changed_during_the_exit_snapshot(name, tmp_path, change):
-    steps, controller = pause_during_the_exit_snapshot(name, tmp_path, psutil.Process.terminate)
-    if change == "write":
-        steps[0] = 2
-    elif change == "remove":
-        mcomp.remove("ballast")
-    controller.resume()
-    wait_until(lambda: have_exited([controller]))
-    complete, *changes = sorted(tmp_path.glob("*.mcs"))
-    assert len(changes) == (change != "none")
-    assert all(file.stat().st_size < complete.stat().st_size / 10 for file in changes)
-    mcomp.scratch(name=name, resume=tmp_path)
-    assert mcomp.attach("steps")[0] == 1 + (change == "write")
-    assert len(mcomp.ls("ballast")) == (change != "remove")
+@pytest.mark.parametrize(
+    ("change", "end"),
+    [("write", "stop"), ("create", "terminate"), ("store", "stop"), ("write", "kill")],
+)
+def test_the_last_snapshot_has_every_acknowledged_change(name, tmp_path, change, end):
+    folder, acknowledged = tmp_path / "saved", tmp_path / "acknowledged"
+    cluster = mcomp.scratch(name=name, resume=folder)
+    mcomp.put("ballast", np.random.default_rng(0).random(1 << 20))
+    mcomp.create("steps", 1, "i8")
+    processes = processes_of(name)
+    line = [sys.executable, "-c", WRITER.format(name=name, change=change)]
+    with acknowledged.open("w") as file, subprocess.Popen(line, stdout=file) as writer:
+        try:
+            wait_until(acknowledged.read_text)
+            if end == "stop":
+                cluster.stop()
+            else:
+                getattr(processes[0], end)()
+            assert writer.wait(TIMEOUT) != 0
+        finally:
+            writer.kill()
+    wait_until(lambda: have_exited(processes))
+    assert len(list(folder.glob("*.mcs"))) == 1
+    mcomp.scratch(name=name, resume=folder)
+    saved = len(mcomp.ls("step-")) if change == "create" else mcomp.attach("steps")[0]
+    assert saved >= int(acknowledged.read_text())
 
 
-def test_a_stop_warns_of_late_writes_that_it_cannot_save(name, tmp_path, caplog):
-    folder = tmp_path / "saved"
-    with ThreadPoolExecutor() as pool:
-        stops = []
-
-        def begin_stop(_):
-            stops.append(pool.submit(mcomp._jobs._named._run, [f"--stop={name}"], "stopped"))
-
-        steps, controller = pause_during_the_exit_snapshot(name, folder, begin_stop)
-        steps[0] = 2
-        # A snapshot waits for the master to finish the previous one.
-        mcomp.snapshot()
-        folder.rename(tmp_path / "away")
-        folder.touch()
-        controller.resume()
-        stops[-1].result(TIMEOUT)
-    assert "during the stop are not saved" in caplog.text
-    assert listed(name) == []
-
-
-def test_a_steady_writer_does_not_prevent_a_stop(name, tmp_path):
+def test_a_stop_warns_of_a_mapping_that_it_cannot_pause(name, tmp_path):
     mcomp.scratch(name=name, resume=tmp_path)
     mcomp.create("steps", 1, "i8")
-    # Without userfaultfd, a mapping counts as changed even if its program doesn't get to run.
     code = "import mcomp\nwith mcomp.attach('steps').map(): input('mapped\\n')"
     line = [sys.executable, Path(__file__).with_name("old_kernel.py"), sys.executable, "-c", code]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
@@ -247,7 +228,7 @@ def test_a_steady_writer_does_not_prevent_a_stop(name, tmp_path):
         finally:
             writer.kill()
     assert "are not saved" in said.stderr
-    assert len(list(tmp_path.glob("*.mcs"))) == 2
+    assert len(list(tmp_path.glob("*.mcs"))) == 1
 
 
 def test_a_dead_cluster_frees_its_name(name):
@@ -294,7 +275,7 @@ def test_a_cluster_keeps_its_name_and_memory_while_it_cannot_save(name, tmp_path
             mcomp.connect(name=name)
         [config] = re.findall(r'mcomp.connect\("(.*?)"\)', str(refusal.value))
         with mcomp.connect(config) as rescuer:
-            assert rescuer.attach("table")[0] == 7
+            rescuer.attach("table").add_at([0], 1)
         line = [*SCRATCH, "--name", name, "--resume", folder]
         starter = stack.enter_context(subprocess.Popen(line, **pipes))
         stack.callback(starter.kill)
@@ -302,7 +283,7 @@ def test_a_cluster_keeps_its_name_and_memory_while_it_cannot_save(name, tmp_path
         folder.unlink()
         assert stopper.wait(TIMEOUT) == 0
         assert starter.wait(TIMEOUT) == 0
-    assert mcomp.connect(name=name).attach("table")[0] == 7
+    assert mcomp.connect(name=name).attach("table")[0] == 8
 
 
 def test_sixteen_programs_share_one_cluster_although_the_first_is_killed(name):

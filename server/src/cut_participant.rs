@@ -31,6 +31,8 @@
 //! after `hold_max`, and a cut is aborted if its connection closes or the master stops renewing it.
 //! The master learns of an aborted cut from the reply to its next message.
 
+pub(crate) mod final_pause;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;

@@ -15,7 +15,7 @@
 //! 2. `connection::data` parses the write. If it is a retry of a request that we have already
 //!    executed, the client gets the cached reply.
 //! 3. `ServerContext::admit` rejects the write if a restore is running, its allocation has been
-//!    freed, or its fencing token is stale.
+//!    freed, its fencing token is stale, or the cluster is saving its last snapshot.
 //! 4. If other machines cache some of the blocks for memory mappings, `connection::pager` recalls
 //!    those blocks.
 //! 5. `memory` checks the address range and writes to the segment. If the cluster has replicas,
@@ -56,6 +56,8 @@
 //!   epoch. Each server withholds its replies until all have switched, so that no client can
 //!   observe a write after the cut and then cause one before it. A server aborts the cut if this
 //!   takes longer than `hold_max`, or if the snapshot master disconnects or is too slow.
+//! - A snapshot that ends the cluster has every acknowledged write, because we accept no more from
+//!   shortly before its cut (`cut_participant::final_pause`).
 //! - During a restore, the memory is closed to other clients, even across restarts, until the
 //!   restore is complete. If a restore is interrupted before its first write, the memory reopens
 //!   (`restore`).
@@ -100,6 +102,7 @@
 //! | `MoveState::tracked` | what the log says about a move, and the move's progress | nothing | nothing |
 //! | `CutParticipant::control` | the snapshot cut in progress | `CutParticipant::hold`, `MoveState::tracked`, `Replicas::membership`, the pager's locks, a block's semaphore | freeing shadow pages; waiting for replicated blocks to quiesce or for pagers to return blocks |
 //! | `CutParticipant::hold` | the time since which replies are withheld | `Replicas::membership`, `Directory::state` | handling the replication messages that the cut deferred |
+//! | `FinalPause::state` | the owners and deadlines of a final pause | the pager's locks | waiting for a page fault that is being served |
 //! | `Restores::current` | the restore in progress | nothing | nothing |
 //! | `ReplyCaches::table` | sessions, and the cached replies of disconnected sessions | nothing | nothing |
 //! | `ProgressRecords::table` | which session owns each progress record | nothing | nothing |

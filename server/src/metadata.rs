@@ -73,7 +73,7 @@ use apply::Applier;
 use driver::DriverStatus;
 pub use driver::LOG_ABANDONED;
 use fences::FenceTable;
-pub(crate) use log_control::LogControl;
+pub(crate) use log_control::{CLUSTER_IS_ENDING, LogControl};
 use peers::PeerStates;
 use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;
@@ -166,6 +166,9 @@ pub(crate) enum DriverEvent {
     /// have already submitted are applied.
     PauseAllocations(SyncSender<()>),
     ResumeAllocations,
+    /// A final pause has begun. We notify the sender once no command that changes the allocations
+    /// is waiting for its result.
+    AwaitAllocationChanges(SyncSender<()>),
     /// A Raft snapshot for this peer could not be sent.
     Unreachable(RaftPeer),
     /// We have failed to connect to the server with this ID.

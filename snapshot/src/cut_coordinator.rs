@@ -40,6 +40,8 @@
 //!
 //! docs/internals/protocol.md describes the messages. The server's side is in the `server` crate.
 
+pub(crate) mod final_pause;
+
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;

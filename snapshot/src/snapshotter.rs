@@ -2,6 +2,7 @@
 //! the scheduled snapshots if it is the master, or is standing in for an unresponsive master.
 
 mod metrics;
+mod other_host;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
 use crate::backup::Backups;
+use crate::cut_coordinator::final_pause::FinalPause;
 use crate::master::{Master, SnapshotRequest};
 use crate::members::{cluster_id, has_departed, higher_priority_status, is_member};
 use crate::recovery::{Recovery, RecoveryReport};
@@ -53,6 +55,10 @@ const STOP_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// How long we wait for a stalled backup copy of the final snapshot before shutdown. After that,
 /// the copy is left for the next start.
 const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// For how long the other machines' servers stay paused after our final snapshot. Once we are back,
+/// the automatic restore would discard what they have accepted, and it ends the pause.
+const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The minimum delay between startup and the first scheduled snapshot, which gives the other
 /// processes time to start. It is also the initial backoff after a failed snapshot.
@@ -124,15 +130,23 @@ impl Snapshotter {
             address,
             source,
         };
-        let tcp = match kept.open_tcp(&local, scope) {
-            Ok(listener) => listener,
-            Err(ListenError::Exposed) => return Err(SnapshotError::exposed(id, &local)),
-            Err(ListenError::Io(source)) => return Err(cannot_listen(local, source)),
-        };
         let name = unix_name(config.name(), id, &address);
-        let unix = kept
-            .open_unix(&name)
-            .map_err(|source| cannot_listen(format!("@{name}"), source))?;
+        let open_unix = || {
+            kept.open_unix(&name)
+                .map_err(|source| cannot_listen(format!("@{name}"), source))
+        };
+        let tcp_failed = |error| match error {
+            ListenError::Exposed => SnapshotError::exposed(id, &local),
+            ListenError::Io(source) => cannot_listen(local.clone(), source),
+        };
+        let (unix, tcp) = if config.is_scratch() {
+            let unix = open_unix()?;
+            let tcp = kept.open_reserved_tcp(&local, scope).map_err(tcp_failed)?;
+            (unix, tcp)
+        } else {
+            let tcp = kept.open_tcp(&local, scope).map_err(tcp_failed)?;
+            (open_unix()?, tcp)
+        };
         let limits = config.limits();
         let watchdog_limits = WatchdogLimits {
             handshake: limits.handshake_timeout,
@@ -228,8 +242,9 @@ impl Snapshotter {
 
     /// Takes a final snapshot before shutdown, so that it can be restored automatically after a
     /// reboot. Does nothing unless this process is the master, `restore_on_loss` is set, and the
-    /// memory is unreplicated. Otherwise we call `on_start` first. Errors are only logged.
-    pub fn save_for_reboot(&self, on_start: impl FnOnce()) {
+    /// memory is unreplicated. Otherwise we call `on_start` first, which returns whether our server
+    /// stops with us. In that case, we pause all writes. Errors are only logged.
+    pub fn save_for_reboot(&self, on_start: impl FnOnce() -> bool) {
         let Service {
             config,
             master,
@@ -238,11 +253,18 @@ impl Snapshotter {
             ..
         } = &*self.shared.service;
         if self.restores_on_loss() && config.replicas() == 1 && self.shared.is_member() {
-            on_start();
+            let is_ending = on_start();
+            let pause = is_ending.then(|| FinalPause::begin(&master.current_config()));
+            if let Some(pause) = &pause {
+                pause.start().wait();
+            }
             let Ok(created) = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {}) else {
                 return;
             };
             let _ = backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true);
+            if let Some(pause) = pause {
+                pause.keep_for(REBOOT_TIMEOUT).log();
+            }
         }
     }
 

@@ -9,6 +9,9 @@ mod cut_off;
 /// The units of the package, and the steps for several machines on three hosts with systemd.
 mod hosts;
 
+/// The last snapshot when a host other than the master's shuts down.
+mod other_host;
+
 /// An exported secret without the servers' public key.
 mod outdated_files;
 
@@ -31,7 +34,7 @@ use crate::harness::{Cluster, StopOnDrop, TIMEOUT, mcomp, wait_until};
 
 /// Command prefix for a process that runs on its own, as under systemd: it removes
 /// `--die-with PID`.
-const UNSUPERVISED: &[&str] = &[
+pub(crate) const UNSUPERVISED: &[&str] = &[
     "bash",
     "-c",
     "exec setpriv --pdeathsig KILL \"${@:1:$#-2}\"",

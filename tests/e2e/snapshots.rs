@@ -21,6 +21,9 @@ pub(crate) mod disk_full;
 /// A file in the memory survives the loss of all servers, through a snapshot.
 mod files;
 
+/// A snapshot that ends the cluster has every acknowledged write.
+mod final_pause;
+
 /// Snapshots omit freed allocations, but nothing that was written by plain address.
 mod freed;
 

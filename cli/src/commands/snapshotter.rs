@@ -1,6 +1,8 @@
 //! `mcomp snapshotter`: runs a server's snapshot process until it is stopped by a signal, or until
 //! that server is removed or moves to another machine.
 
+use std::process::Command;
+
 use mcomp_config::ServerEntry;
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
@@ -70,11 +72,20 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
             && (may_linger || is_only_child)
         {
             let text = format!("mcomp snapshotter {id} takes a final snapshot");
-            let announce = || print_status(globals, &text, &json!({"saving": id}));
+            let announce = || {
+                print_status(globals, &text, &json!({"saving": id}));
+                // After a mere restart of this process, the cluster goes on serving.
+                is_only_child || is_system_stopping()
+            };
             keep_alive_while(
                 || snapshotter.is_advancing(),
                 || snapshotter.save_for_reboot(announce),
             );
+        }
+        if let Wakeup::Stop { may_linger: true } = wakeup {
+            // The request has its own timeout for a master that stalls.
+            let ask_master = || snapshotter.ask_master_to_save(is_system_stopping);
+            keep_alive_while(|| true, ask_master);
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());
         if !snapshotter.stop() {
@@ -87,6 +98,29 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         snapshotter =
             daemon.start(|config| Ok(Snapshotter::start_on(config, id, args.listen, &kept)?))?;
     }
+}
+
+/// Whether systemd is stopping this process because the machine shuts down or reboots.
+fn is_system_stopping() -> bool {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return false;
+    }
+    // The command prints the state, and fails for any but "running".
+    let output = Command::new("systemctl")
+        .arg("is-system-running")
+        .env_remove("NOTIFY_SOCKET")
+        .output();
+    let reason = match output {
+        Ok(output) if output.stdout.is_empty() => String::from_utf8_lossy(&output.stderr).into(),
+        Ok(output) => return output.stdout.trim_ascii() == b"stopping",
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(
+        reason,
+        "systemctl does not say whether the system is stopping, so writes go on during the final \
+         snapshot"
+    );
+    false
 }
 
 impl Service for Snapshotter {}

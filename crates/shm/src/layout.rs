@@ -150,8 +150,8 @@ pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 
 /// The first page of a segment.
 ///
-/// Every write loads `cut`, so it shares its cache line only with `hold` and `ended`, which rarely
-/// change either.
+/// Every write loads `cut`, so it shares its cache line only with `hold`, `ended` and
+/// `final_pause`, which rarely change either.
 #[repr(C, align(4096))]
 pub(crate) struct SegmentHeader {
     pub(crate) magic: AtomicU64,
@@ -185,7 +185,10 @@ pub(crate) struct SegmentHeader {
     /// The index of the last Raft log entry that ended an allocation in this memory. The top 16
     /// bits hold part of the log's ID.
     pub(crate) ended: AtomicU64,
-    reserved_2: [AtomicU64; 5],
+    /// Odd while writes are paused for the snapshot that ends the cluster. It grows by one at each
+    /// start and end of such a pause.
+    pub(crate) final_pause: AtomicU64,
+    reserved_2: [AtomicU64; 4],
     pub(crate) region_table: RegionTable,
     /// An encoded [`crate::ReplicaState`].
     pub(crate) replica_state: AtomicU64,

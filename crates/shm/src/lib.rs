@@ -94,6 +94,7 @@ mod error;
 mod export;
 mod file;
 mod file_lock;
+mod final_pause;
 mod gate;
 mod layout;
 mod lifecycle;

@@ -47,6 +47,9 @@ pub const COMMAND_TIMEOUT: Timeout = Timeout::from_secs(5);
 pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long it then gives a last snapshot to start copying, before it declares the memory lost.
 pub const RESCUE_TIMEOUT: Duration = Duration::from_secs(25);
+/// For how long writes stay paused after the snapshot that ends a scratch cluster, while its node
+/// daemons stop the servers.
+pub const DISMISSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a job's call waits for a server, unless `client.timeout` is set.
 pub const JOB_CALL_TIMEOUT: Duration = Duration::from_secs(360);
 // The call must learn from the controller that the server is lost, instead of timing out.

@@ -2,8 +2,9 @@
 //! the controller's requests on to the daemon's other threads. It also turns events and timers into
 //! the inputs of the [`DaemonLifecycle`], and carries out its actions.
 //!
-//! The driver has one thread, which never waits for a peer or for the snapshot folder. Each
-//! listener, each connection to the controller, each subscription and the save have their own.
+//! The driver has one thread, which never waits for the snapshot folder, and for a peer only in its
+//! last action. Each listener, each connection to the controller, each subscription and the save
+//! have their own.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -18,7 +19,8 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation, in_effect};
 use mcomp_process::spawn_thread;
-use mcomp_snapshot::{SnapshotError, create_for_job, find_lost_majority};
+use mcomp_snapshot::{FinalPause, SnapshotError, create_for_job, find_lost_majority};
+use mcomp_wire::timeouts::DISMISSAL_TIMEOUT;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, statat};
 use rustix::process::{Pid, Signal, kill_process};
@@ -163,6 +165,7 @@ pub(super) struct DaemonDriver {
     job: Option<(Pid, File)>,
     config: Option<Config>,
     plan: Option<OrphanPlan>,
+    pause: Option<FinalPause>,
     /// The controller's lock on the snapshot folder.
     folder_lock: Option<OwnedFd>,
     /// Our own request for that lock, while we save after the controller's exit.
@@ -198,6 +201,7 @@ impl DaemonDriver {
             job: None,
             config: None,
             plan: None,
+            pause: None,
             folder_lock: None,
             queued_lock: None,
             peers: Vec::new(),
@@ -402,12 +406,17 @@ impl DaemonDriver {
             }
             Action::Subscribe => self.subscribe(),
             Action::Revive => drop(self.recipients.supervisor.send(ProcessEvent::Revive)),
+            Action::PauseWrites => self.pause_writes(),
+            Action::ResumeWrites => self.pause = None,
             Action::Save { delays_restart } => self.save(delays_restart),
             Action::ReleaseLock => {
                 self.folder_lock = None;
                 self.queued_lock = None;
             }
             Action::CleanUp { has_saved } => {
+                if has_saved && let Some(pause) = self.pause.take() {
+                    pause.keep_for(DISMISSAL_TIMEOUT).log();
+                }
                 self.status.has_saved = has_saved;
                 self.publish();
                 self.kill_job();
@@ -455,6 +464,14 @@ impl DaemonDriver {
         }
     }
 
+    fn pause_writes(&mut self) {
+        let Some(config) = &self.config else { return };
+        // We must be able to pause and to save whatever happens to the secret's file.
+        let keyring = self.connections.channel.keyring.clone();
+        in_effect::set(config.secret_file().map(|path| (path.to_owned(), keyring)));
+        self.pause = Some(FinalPause::begin(config));
+    }
+
     fn save(&mut self, delays_restart: bool) {
         let Some(config) = self.config.clone() else {
             return;
@@ -462,17 +479,18 @@ impl DaemonDriver {
         let Some(plan) = self.plan.clone() else {
             return;
         };
-        // We must be able to save whatever happens to the secret's file.
-        let keyring = self.connections.channel.keyring.clone();
-        in_effect::set(config.secret_file().map(|path| (path.to_owned(), keyring)));
         // The controller's machine normally holds the lock, but it might be killed too.
         if delays_restart && self.queued_lock.is_none() {
             self.queued_lock = Some(snapshots::queue_for_lock(plan.folder.clone()));
         }
         let events = self.connections.events.clone();
+        let pause_start = self.pause.as_ref().map(FinalPause::start);
         let save = move || {
             let _sign =
                 delays_restart.then(|| snapshots::ask_successor_to_wait(plan.folder.clone()));
+            if let Some(start) = pause_start {
+                start.wait();
+            }
             let mut reports = 0;
             let progress = &mut |_| {
                 reports += 1;

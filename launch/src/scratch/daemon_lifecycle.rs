@@ -10,6 +10,8 @@
 //!   returns even later is welcome too.
 //! - If the job has a snapshot folder, an orphan keeps its servers until some node daemon has saved
 //!   the memory. The exceptions are memory that is lost already, and a long time without progress.
+//! - Writes are paused before a save, and stay paused if the cluster ends with it, so it has all
+//!   that were acknowledged. They go on as soon as the save fails, or the controller is back.
 //! - If the node daemons with servers all reach each other, no save begins while one of them still
 //!   has its controller, and only the first one saves.
 //! - After the controller's exit, its machine's node daemon holds the folder's lock for as long as
@@ -100,14 +102,21 @@ pub(super) enum Action {
     Subscribe,
     /// Start this machine's dead processes, which a save needs.
     Revive,
+    /// Keep all clients from changing the memory. The next save waits for that.
+    PauseWrites,
+    ResumeWrites,
     /// Take a late snapshot, and possibly make a restarted job wait for it. Leads to
     /// [`Input::Saved`] or [`Input::SaveFailed`].
-    Save { delays_restart: bool },
+    Save {
+        delays_restart: bool,
+    },
     /// Let a restarted job have the snapshot folder.
     ReleaseLock,
     /// Remove the cluster from this machine and exit, after telling the subscribers whether we have
     /// saved it. This is the last action.
-    CleanUp { has_saved: bool },
+    CleanUp {
+        has_saved: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -159,6 +168,7 @@ impl DaemonLifecycle {
         if self.activity == Activity::Exited {
             return out;
         }
+        let was_saving = self.activity == Activity::Saving;
         match input {
             Input::MustSave {
                 machines,
@@ -189,6 +199,9 @@ impl DaemonLifecycle {
                 out.extend([Action::Revive, Action::Start(Timer::Retry)]);
             }
             Input::Expired(timer) => self.on_expired(timer, &mut out),
+        }
+        if was_saving && !matches!(self.activity, Activity::Saving | Activity::Exited) {
+            out.push(Action::ResumeWrites);
         }
         if self.activity != Activity::Exited && self.contact != Contact::Connected {
             self.act_alone(&mut out);
@@ -276,7 +289,7 @@ impl DaemonLifecycle {
         if self.activity == Activity::Idle && self.is_our_turn() {
             self.activity = Activity::Saving;
             let delays_restart = self.contact == Contact::Exited && !self.has_released_lock;
-            out.push(Action::Save { delays_restart });
+            out.extend([Action::PauseWrites, Action::Save { delays_restart }]);
         }
     }
 

@@ -14,12 +14,10 @@ use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation};
 use mcomp_process::spawn_thread;
-use mcomp_snapshot::{
-    SnapshotError, create_for_job, find_lost_majority, has_changed_since, make_way,
-};
+use mcomp_snapshot::{FinalPause, SnapshotError, create_for_job, find_lost_majority, make_way};
 use mcomp_wire::Status;
 use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated, SnapshotProgress};
-use mcomp_wire::timeouts::RESCUE_TIMEOUT;
+use mcomp_wire::timeouts::{DISMISSAL_TIMEOUT, RESCUE_TIMEOUT};
 use rustix::process::{self, Pid, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
@@ -160,6 +158,7 @@ struct Driver<'a> {
     loss: Option<String>,
     /// Present for as long as the memory might still equal the snapshot that we have resumed from.
     baseline: Option<Baseline>,
+    pause: Option<FinalPause>,
     last_save: Option<Save>,
     /// The file of our last successful snapshot.
     last_path: Option<String>,
@@ -220,6 +219,7 @@ pub(super) fn run(
         unreachable_servers: BTreeSet::new(),
         loss: None,
         baseline: started.baseline,
+        pause: None,
         last_save: None,
         last_path: None,
         last_warning: None,
@@ -238,8 +238,8 @@ pub(super) fn run(
     loop {
         for action in actions {
             if let Some(outcome) = driver.perform(action) {
-                if outcome == Outcome::Done && matches!(driver.job.process(), JobProcess::None) {
-                    driver.save_late_writes();
+                if outcome == Outcome::Done {
+                    driver.keep_writes_paused();
                 }
                 return Ok(driver.into_failures(outcome));
             }
@@ -511,6 +511,8 @@ impl Driver<'_> {
                 let delay = self.backoff.next_delay();
                 self.set(Alarm::Lifecycle(Timer::Retry), delay);
             }
+            Action::PauseWrites => self.pause = Some(FinalPause::begin(&self.config)),
+            Action::ResumeWrites => self.pause = None,
             Action::Save(occasion) => self.save(occasion),
             Action::MakeWay => self.make_way(),
             Action::Revive => self.revive(),
@@ -647,8 +649,12 @@ impl Driver<'_> {
         } else {
             self.controller.show_progress
         };
+        let pause_start = self.pause.as_ref().map(FinalPause::start);
         let save = move || {
             let _sign = ending_in.map(snapshots::ask_successor_to_wait);
+            if let Some(start) = pause_start {
+                start.wait();
+            }
             let published =
                 &mut |file| drop(events.send(ControllerEvent::Published(Box::new(file))));
             let step = "saving";
@@ -697,7 +703,7 @@ impl Driver<'_> {
             save.is_copying.store(false, Ordering::Relaxed);
         }
         if let Some(file) = self.take_published() {
-            self.last_path = Some(file.path);
+            self.last_path = Some(self.controller.locate(&self.config, &file.path));
         }
         let created = match result {
             Ok(created) => created,
@@ -733,7 +739,7 @@ impl Driver<'_> {
             self.job.warn(warning);
         }
         self.last_warning = created.warning;
-        let path = created.path;
+        let path = self.controller.locate(&self.config, &created.path);
         if occasion != Some(Occasion::Periodic) {
             self.job.tell(&match self.baseline {
                 Some(_) => format!("nothing has changed since {path}, so no snapshot was added"),
@@ -744,56 +750,22 @@ impl Driver<'_> {
         self.last_path = Some(path);
     }
 
-    /// Saves what programs have written to a named cluster during its exit snapshot. Unlike a job,
-    /// they don't know that the cluster is ending. We do this only once, so that a steady writer
-    /// can't keep the cluster from stopping.
-    fn save_late_writes(&mut self) {
-        let Some(path) = self.last_path.clone() else {
+    /// Keeps the writes paused until the servers stop, and tells the user of any that the exit
+    /// snapshot might have missed.
+    fn keep_writes_paused(&mut self) {
+        let Some(pause) = self.pause.take() else {
             return;
         };
-        // We only still have a baseline if the exit snapshot has found the memory unchanged since
-        // the resume. It then wrote no file, so no time has passed in which programs could write.
-        if self.baseline.is_some() || matches!(has_changed_since(&self.config, &path), Ok(false)) {
-            return;
+        let gaps = pause.keep_for(DISMISSAL_TIMEOUT);
+        if let Some(warning) = gaps.about_servers() {
+            self.job.warn(&warning);
         }
-        let cleanup_at = self.alarms.get(&Alarm::Lifecycle(Timer::Cleanup)).copied();
-        let is_out_of_time = move || cleanup_at.is_some_and(|at| Instant::now() >= at);
-        let show = self.controller.show_progress;
-        let step = "saving";
-        let saved = create_for_job(
-            &self.config,
-            Occasion::FinalChanges,
-            None,
-            &Cancellation::when(is_out_of_time),
-            &mut |SnapshotProgress { done, total }| show(Some(Progress { step, done, total })),
-            &mut drop,
-        );
-        show(None);
-        let created = match saved {
-            Ok(created) => created,
-            Err(error) => {
-                return self.job.warn(&format!(
-                    "the writes that arrived during the stop are not saved ({error}), so a resume \
-                     gets the state of {path}"
-                ));
-            }
-        };
-        let path = created.path;
-        self.job.tell(&format!(
-            "saved the writes that arrived meanwhile to {path}"
-        ));
-        if let Some(warning) = &created.warning {
+        // A job has finished its work, but a named cluster's programs don't know that it is ending.
+        if let Some(warning) = gaps.about_mappings()
+            && matches!(self.job.process(), JobProcess::None)
+        {
             self.job.warn(warning);
         }
-        let problem = match has_changed_since(&self.config, &path) {
-            Ok(false) => return,
-            Ok(true) => "a program was still writing, or mapping without userfaultfd".to_owned(),
-            Err(error) => format!("cannot check whether a program was still writing ({error})"),
-        };
-        self.job.warn(&format!(
-            "{problem}, and any writes after {path} are not saved: end the programs that write \
-             or map the memory before you stop the cluster"
-        ));
     }
 
     fn revive(&mut self) {

@@ -7,6 +7,9 @@
 //! - Intact memory is only discarded after a snapshot that began when the job was over. The
 //!   exceptions are a user who asks us to stop, an imminent SIGKILL, a machine that must leave, and
 //!   a process that keeps dying. Each of them is reported as an error.
+//! - Writes are paused before a snapshot that ends the cluster, and stay paused if it succeeds, so
+//!   it has all that were acknowledged. They are never paused for another snapshot, or while we
+//!   wait to repeat one that has failed, unless a finished job's changes are already saved.
 //! - A snapshot is marked as finished exactly if the job has succeeded and no signal has reached
 //!   it. No other snapshot follows that one.
 //! - SIGTERM leads to a snapshot even if the job never reacts to it. As long as the job runs, its
@@ -148,6 +151,9 @@ pub(super) enum Action {
     Start(Timer),
     /// Like `Start(Timer::Retry)`, with a delay that grows each time.
     BackOff,
+    /// Keep all clients from changing the memory. The next snapshot waits for that.
+    PauseWrites,
+    ResumeWrites,
     /// Take a snapshot. Leads to [`Input::Saved`], [`Input::SavedOnlyChanges`] or
     /// [`Input::SaveFailed`].
     Save(Occasion),
@@ -158,11 +164,15 @@ pub(super) enum Action {
     Revive,
     /// Ask the batch system about a SIGTERM. If it has no answer, the signal makes the kill
     /// unpredictable, unless it is the echo of our own [`Action::StopJob`].
-    AskAboutKill { is_echo: bool },
+    AskAboutKill {
+        is_echo: bool,
+    },
     /// Send SIGTERM to the command, and SIGKILL later.
     StopJob,
     /// Leads to [`Input::StragglersGone`].
-    AwaitStragglers { is_terminating: bool },
+    AwaitStragglers {
+        is_terminating: bool,
+    },
     /// Tell the programs that have given notice that we have done what we can.
     AcknowledgeNotices,
     /// Stop the node daemons whose own batch job is ending.
@@ -283,6 +293,7 @@ pub(super) struct Lifecycle {
     is_lingering: bool,
     /// Whether a finished job's changes are saved, so that only its complete file is missing.
     has_saved_changes: bool,
+    are_writes_paused: bool,
     has_stopped_job: bool,
     /// Whether the job has only just ended. A signal to our process group reaches both the job and
     /// us, and we might see the job's exit first.
@@ -308,6 +319,7 @@ impl Lifecycle {
             has_sigterm: false,
             is_lingering: false,
             has_saved_changes: false,
+            are_writes_paused: false,
             has_stopped_job: false,
             is_settling: false,
             retries: 0,
@@ -354,6 +366,10 @@ impl Lifecycle {
             Input::Revived(diagnosis) => self.on_revived(diagnosis, &mut out),
             Input::Expired(timer) => self.on_expired(timer, &mut out),
         }
+        if self.are_writes_paused && !self.needs_writes_paused() {
+            self.are_writes_paused = false;
+            out.push(Action::ResumeWrites);
+        }
         if self.activity == Activity::Idle {
             self.begin_next(&mut out);
         } else if let Activity::Saving(attempt) = self.activity
@@ -367,6 +383,11 @@ impl Lifecycle {
             out.push(Action::MakeWay);
         }
         out
+    }
+
+    /// Whether the cluster can still end with a snapshot that began during the current pause.
+    fn needs_writes_paused(&self) -> bool {
+        self.has_saved_changes || matches!(self.activity, Activity::Saving(_) | Activity::Exited)
     }
 
     /// Whether a more urgent snapshot is waiting for the `running` one.
@@ -565,6 +586,10 @@ impl Lifecycle {
                     is_rescue: self.needs_rescue,
                     is_cancelled: false,
                 });
+                if matches!(reason, Reason::Exit | Reason::CrashLoop) && !self.are_writes_paused {
+                    self.are_writes_paused = true;
+                    out.push(Action::PauseWrites);
+                }
                 out.push(Action::Save(occasion));
             } else if reason == Reason::Exit {
                 return self.exit_without_saving(out);

@@ -161,6 +161,9 @@ impl ServedConnection {
             out,
         );
         drop(reservation);
+        if status == Status::Paused {
+            self.is_paused = true;
+        }
         if !was_executed
             && matches!(
                 status,

@@ -1,4 +1,5 @@
-//! Pauses a connection's writes while a job's snapshot has no memory for them.
+//! Pauses a connection's writes while a job's snapshot has no memory for them, or during a
+//! [final pause](crate::cut_participant::final_pause).
 //!
 //! A client can have many writes in flight. If the snapshot ended between two of them, the second
 //! would overtake the rejected first. So a connection stays paused until its client, which has seen
@@ -12,13 +13,14 @@ use mcomp_wire::{Header, Status};
 
 use super::ServedConnection;
 use crate::memory::RequestError;
+use crate::metadata::CLUSTER_IS_ENDING;
 
 /// How long a cut waits for the requests that began before it had a budget. One of them might in
 /// turn be waiting for a pager that the cut has paused.
 const RUNNING_REQUESTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-const PAUSED: &str = "writes are paused until a snapshot has been saved, because there is no \
-                      memory to keep the old values for it: set a longer timeout, or none";
+const NO_MEMORY: &str = "writes are paused until a snapshot has been saved, because there is no \
+                         memory to keep the old values for it: set a longer timeout, or none";
 
 impl ServedConnection {
     /// Handles CUT_PROTECT.
@@ -46,15 +48,23 @@ impl ServedConnection {
     #[cold]
     pub(super) fn pause_writes(&mut self, request: Header) {
         self.is_paused = true;
-        self.reject(request, Status::Paused, PAUSED);
+        self.reject(request, Status::Paused, self.reason_for_pause());
     }
 
     /// Handles RESUME_WRITES.
     pub(super) fn resume_writes(&mut self, request: Header) {
-        if self.context.cuts.are_writes_paused() {
-            return self.reply_error(request, Status::Paused, PAUSED);
+        if self.context.cuts.are_writes_paused() || self.context.segment.is_in_final_pause() {
+            return self.reply_error(request, Status::Paused, self.reason_for_pause());
         }
         self.is_paused = false;
         self.reply_to_control(request, &[]);
+    }
+
+    fn reason_for_pause(&self) -> &'static str {
+        if self.context.segment.is_in_final_pause() {
+            CLUSTER_IS_ENDING
+        } else {
+            NO_MEMORY
+        }
     }
 }

@@ -28,7 +28,7 @@ use super::pending::{AppliedTracker, AwaitedServers, PendingRequests, ReplyTarge
 use super::raft_transport::RaftTransport;
 use super::store::{LogProfile, LogStore};
 use super::version::VersionWatch;
-use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
+use super::{CLUSTER_IS_ENDING, DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::move_state::{MoveState, MoveView};
 use crate::options::{OnMoved, OnRemoved, OnResized};
@@ -404,6 +404,7 @@ impl Driver {
         self.tick();
         let result = self.process_ready();
         self.pending.notify_if_allocations_applied();
+        self.pending.notify_if_changes_finished();
         Some(result)
     }
 
@@ -422,6 +423,16 @@ impl Driver {
         match event {
             DriverEvent::Command(_, target) if self.node.is_log_lost_everywhere() => {
                 target.reply(Err(log_is_lost()))
+            }
+            // We check this here, so that a command either precedes `AwaitAllocationChanges`, or
+            // sees the pause.
+            DriverEvent::Command(request, target)
+                if self.segment.is_in_final_pause() && request.command.changes_allocations() =>
+            {
+                target.reply(Err(CommandError {
+                    status: Status::Paused,
+                    message: CLUSTER_IS_ENDING.to_owned(),
+                }))
             }
             DriverEvent::Command(request, target) => {
                 if self.pending.add_command(&request, target, boot_time_ms()) {
@@ -477,6 +488,9 @@ impl Driver {
                 self.pending.pause_allocations(waiter, boot_time_ms());
             }
             DriverEvent::ResumeAllocations => self.pending.resume_allocations(),
+            DriverEvent::AwaitAllocationChanges(waiter) => {
+                self.pending.await_allocation_changes(waiter);
+            }
             DriverEvent::Unreachable(peer) => self.node.unreachable(peer),
             DriverEvent::Refused(server) => {
                 self.refused.insert(server);

@@ -14,12 +14,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::DriverEvent;
 
 /// The longest time for which a snapshot cut can defer an allocation.
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// The message with which we reject a command or a write during a final pause.
+pub(crate) const CLUSTER_IS_ENDING: &str = "the cluster is ending, and accepts no changes that \
+     its last snapshot would miss: repeat this call after its next start";
 
 /// The handle through which snapshot cuts reach the driver thread.
 #[derive(Debug)]
@@ -48,6 +52,16 @@ impl LogControl {
     pub(crate) fn resume_allocations(&self) {
         // If the driver's queue is full, the pause ends after `MAX_PAUSE`.
         let _ = self.events.try_send(DriverEvent::ResumeAllocations);
+    }
+
+    /// Waits until the commands that change the allocations have got their results, and returns
+    /// whether that has happened before `deadline`. During a final pause, the driver accepts no new
+    /// ones.
+    pub(crate) fn await_allocation_changes(&self, deadline: Instant) -> bool {
+        let (sender, finished) = sync_channel(1);
+        let event = DriverEvent::AwaitAllocationChanges(sender);
+        let left = deadline.saturating_duration_since(Instant::now());
+        self.events.try_send(event).is_ok() && finished.recv_timeout(left).is_ok()
     }
 
     /// Returns a handle whose driver has exited.

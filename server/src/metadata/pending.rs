@@ -72,6 +72,8 @@ pub(super) struct PendingRequests {
     paused_until_ms: u64,
     /// The snapshot cut that waits for the allocations which we submitted before its pause.
     pause_waiter: Option<SyncSender<()>>,
+    /// The requests for a final pause that wait for the earlier changes of the allocations.
+    change_waiters: Vec<SyncSender<()>>,
 }
 
 #[derive(Debug)]
@@ -195,6 +197,21 @@ impl PendingRequests {
             // This fails only if the cut has stopped waiting.
             let _ = waiter.try_send(());
             self.pause_waiter = None;
+        }
+    }
+
+    pub(super) fn await_allocation_changes(&mut self, waiter: SyncSender<()>) {
+        self.change_waiters.push(waiter);
+    }
+
+    /// Notifies those who wait for the changes of the allocations, once none is left.
+    pub(super) fn notify_if_changes_finished(&mut self) {
+        let is_change = |command: &PendingCommand| command.request.command.changes_allocations();
+        if !self.change_waiters.is_empty() && !self.commands.values().any(is_change) {
+            for waiter in self.change_waiters.drain(..) {
+                // This fails only if it has stopped waiting.
+                let _ = waiter.try_send(());
+            }
         }
     }
 

@@ -446,6 +446,7 @@ impl ServerContext {
                 tracing::error!("{problem}");
                 is_loss_logged = true;
             }
+            self.final_pause.end_if_abandoned();
             self.check_metadata_log();
             let is_whole = !self
                 .own_problems()

@@ -7,11 +7,11 @@ use std::fmt::Debug;
 use mcomp_wire::control::{
     Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutProtect,
     CutRelease, CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, Identify,
-    Introduction, ListedSnapshot, LoadRange, Notify, RestoreAbort, RestoreBegin, RestoreEnd,
-    RestorePoison, RestoreReserve, ServerStatus, SnapshotCheck, SnapshotCollect, SnapshotCollected,
-    SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotLoad, SnapshotPoison,
-    SnapshotProgress, SnapshotRead, SnapshotterStatus, SocketUsers, Until, Wait, Welcome, decode,
-    encode, features,
+    Introduction, ListedSnapshot, LoadRange, Notify, PauseWrites, RestoreAbort, RestoreBegin,
+    RestoreEnd, RestorePoison, RestoreReserve, ServerStatus, SnapshotCheck, SnapshotCollect,
+    SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotLoad,
+    SnapshotPoison, SnapshotProgress, SnapshotRead, SnapshotterStatus, SocketUsers, Until, Wait,
+    Welcome, WritesPaused, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::meta::MembersReport;
@@ -100,6 +100,8 @@ messages! {
     "cut_prepare" CutPrepare = CutPrepare { cut: ID },
     "cut_prepared" CutPrepared = CutPrepared { epoch: 4, segment: ID, restore_epoch: 300, has_all_blocks: true },
     "cut_protect" CutProtect = CutProtect { cut: ID, may_be_last: true },
+    "pause_writes" PauseWrites = PauseWrites { keep_secs: 30 },
+    "writes_paused" WritesPaused = WritesPaused { number: 3, has_unseen_stores: true },
     "cut_switch" CutSwitch = CutSwitch { cut: ID, epoch: 5 },
     "cut_settle" CutSync = CutSync { cut: ID, homes: vec![0, 300] },
     "cut_synced" CutSynced = CutSynced { zeroed: 7, applied: 300 },

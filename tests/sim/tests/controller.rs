@@ -75,6 +75,10 @@ enum Mutant {
     OutageEndsLastAttempt,
     OutageHasNoLimit,
     SilenceMeansLoss,
+    SaveComesFirst,
+    EachFileHasItsOwnPause,
+    PauseOutlastsFailure,
+    NoticePausesWrites,
 }
 
 impl Mutant {
@@ -114,6 +118,20 @@ impl Mutant {
             }
             (Mutant::CompleteFileComesFirst, _) => {
                 actions.retain(|action| *action != Action::MakeWay)
+            }
+            (Mutant::SaveComesFirst, _) => {
+                actions.sort_by_key(|action| *action == Action::PauseWrites);
+            }
+            (Mutant::EachFileHasItsOwnPause, Input::SavedOnlyChanges) => {
+                actions.splice(..0, [Action::ResumeWrites, Action::PauseWrites]);
+            }
+            (Mutant::PauseOutlastsFailure, _) => {
+                actions.retain(|action| *action != Action::ResumeWrites);
+            }
+            (Mutant::NoticePausesWrites, Input::Expired(Timer::Gather)) => {
+                if let [Action::Save(_)] = actions[..] {
+                    actions.insert(0, Action::PauseWrites);
+                }
             }
             (Mutant::CheckpointWaits, _) => {
                 if let Some(Action::Save(Occasion::Interrupted { is_preemptible, .. })) =
@@ -188,6 +206,10 @@ struct Facts {
     is_unreachable: bool,
     is_lost: bool,
     is_removed: bool,
+    are_writes_paused: bool,
+    /// Whether the snapshot that the cluster would end with has every acknowledged write. We assume
+    /// that programs write whenever they can.
+    has_all_writes: bool,
     is_saving: bool,
     is_reviving: bool,
     last_save: Option<RunningSave>,
@@ -208,6 +230,11 @@ struct World {
 impl Facts {
     fn is_job_over(&self) -> bool {
         self.end.is_some() && !self.has_stragglers
+    }
+
+    /// Whether a running program must lose its cluster, because a process keeps dying.
+    fn is_taken_away(&self, policy: Policy) -> bool {
+        self.has_crash_loop && !policy.is_command && self.end.is_none()
     }
 
     fn is_set(&self, timer: Timer) -> bool {
@@ -341,6 +368,15 @@ impl Facts {
         match action {
             Action::Start(timer) => self.timers[timer as usize] = true,
             Action::BackOff => self.timers[Timer::Retry as usize] = true,
+            Action::PauseWrites => {
+                let is_ending = self.is_job_over() || self.is_taken_away(policy);
+                ensure(is_ending, "pauses a job that goes on")?;
+                self.are_writes_paused = true;
+            }
+            Action::ResumeWrites => {
+                self.are_writes_paused = false;
+                self.has_all_writes = false;
+            }
             Action::Save(occasion) => {
                 ensure(can_save, "saves without memory or a folder")?;
                 self.save(policy, occasion)?;
@@ -408,6 +444,11 @@ impl Facts {
             }
             Action::Exit(outcome) => {
                 self.check_exit(policy, input, outcome)?;
+                let has_saved = policy.saves && outcome == Outcome::Done;
+                ensure(
+                    self.has_all_writes || !has_saved,
+                    "loses acknowledged writes",
+                )?;
                 self.has_exited = true;
             }
         }
@@ -442,6 +483,10 @@ impl Facts {
         };
         ensure(is_right, "mislabels a snapshot")?;
         self.is_saving = true;
+        // The complete file of a finished job can fail, so its changes must already be enough.
+        if !self.has_saved_changes {
+            self.has_all_writes = self.are_writes_paused;
+        }
         self.last_save = Some(RunningSave {
             occasion,
             began_after_job: self.is_job_over(),
@@ -453,7 +498,7 @@ impl Facts {
     }
 
     fn check_exit(&self, policy: Policy, input: Input, outcome: Outcome) -> Verdict {
-        let is_taken_away = self.has_crash_loop && !policy.is_command && self.end.is_none();
+        let is_taken_away = self.is_taken_away(policy);
         ensure(self.is_job_over() || is_taken_away, "discards memory")?;
         if self.has_saved_changes {
             let was_attempted = self
@@ -522,6 +567,11 @@ impl World {
             self.facts.perform(policy, input, action)?;
         }
         let facts = &mut self.facts;
+        let is_ending = facts.is_saving || facts.has_saved_changes || facts.has_exited;
+        ensure(
+            is_ending || !facts.are_writes_paused,
+            "leaves writers waiting",
+        )?;
         // No later action can be justified by this attempt, and forgetting it merges many states.
         if !facts.is_saving && !facts.is_reviving && !facts.has_saved_changes {
             facts.last_save = None;
@@ -681,6 +731,10 @@ fn each_mutant_breaks_its_guarantee() {
             Mutant::ChangesServeAsCompleteFile,
             "skips the complete file",
         ),
+        (Mutant::SaveComesFirst, "loses acknowledged writes"),
+        (Mutant::EachFileHasItsOwnPause, "loses acknowledged writes"),
+        (Mutant::PauseOutlastsFailure, "leaves writers waiting"),
+        (Mutant::NoticePausesWrites, "pauses a job that goes on"),
         (Mutant::FullDiskIsHopeless, "discards memory"),
         (Mutant::SigtermAllowsNoLastAttempt, "discards memory"),
         (Mutant::OutageEndsLastAttempt, "discards memory"),

@@ -24,7 +24,7 @@ struct Layout {
     controller: usize,
 }
 
-/// A wrong version of the lifecycle. Each one falsifies its inputs.
+/// A wrong version of the lifecycle. Each one falsifies its inputs or its actions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mutant {
     ResetMeansExit,
@@ -34,9 +34,22 @@ enum Mutant {
     FailedSaveIsNotRepeated,
     PeersAreNotAwaited,
     LockIsReleasedAtOnce,
+    SaveComesFirst,
+    WritesNeverResume,
 }
 
 impl Mutant {
+    fn handle(self, lifecycle: &mut DaemonLifecycle, input: Input) -> Vec<Action> {
+        let told = self.falsify(input);
+        let mut actions = told.map_or_default(|input| lifecycle.handle(input));
+        match self {
+            Mutant::SaveComesFirst => actions.sort_by_key(|action| *action == Action::PauseWrites),
+            Mutant::WritesNeverResume => actions.retain(|action| *action != Action::ResumeWrites),
+            _ => {}
+        }
+        actions
+    }
+
     fn falsify(self, input: Input) -> Option<Input> {
         match (self, input) {
             (Mutant::ResetMeansExit, Input::Disconnected) => Some(Input::ControllerExited),
@@ -104,6 +117,10 @@ struct Daemon {
     views: Vec<Peer>,
     /// If it is saving, whether its controller has been back since it began.
     save: Option<bool>,
+    has_paused_writes: bool,
+    /// Whether its last save has every acknowledged write. We assume that programs write whenever
+    /// they can.
+    has_all_writes: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -138,6 +155,8 @@ impl World {
                 has_waited: false,
                 views: Vec::new(),
                 save: None,
+                has_paused_writes: false,
+                has_all_writes: false,
             }));
         }
         World {
@@ -343,16 +362,26 @@ impl World {
             }
             _ => {}
         }
-        let told = mutant.map_or(Some(input), |mutant| mutant.falsify(input));
-        let actions = told.map(|input| daemon.lifecycle.handle(input));
-        for action in actions.unwrap_or_default() {
+        let actions = match mutant {
+            Some(mutant) => mutant.handle(&mut daemon.lifecycle, input),
+            None => daemon.lifecycle.handle(input),
+        };
+        for action in actions {
             if let Action::CleanUp { has_saved: true } = action {
                 ensure(is_fresh_save, "discards memory")?;
+                let has_all_writes = self.daemon(machine).has_all_writes;
+                ensure(has_all_writes, "loses acknowledged writes")?;
                 self.saved_by = Some(machine);
             }
             self.perform(machine, input, action)?;
         }
-        Ok(())
+        // A pause is pointless without a save that can end the cluster.
+        let is_justified =
+            |daemon: &Daemon| !daemon.has_paused_writes || daemon.save == Some(false);
+        ensure(
+            self.daemons[machine].as_ref().is_none_or(is_justified),
+            "leaves writers waiting",
+        )
     }
 
     /// Checks and performs an action that `input` has caused.
@@ -388,7 +417,15 @@ impl World {
                     self.has_confusion || !self.living().any(is_busy),
                     "saves out of turn",
                 )?;
-                self.daemon(machine).save = Some(false);
+                let daemon = self.daemon(machine);
+                daemon.save = Some(false);
+                daemon.has_all_writes = daemon.has_paused_writes;
+            }
+            Action::PauseWrites => self.daemon(machine).has_paused_writes = true,
+            Action::ResumeWrites => {
+                let daemon = self.daemon(machine);
+                daemon.has_paused_writes = false;
+                daemon.has_all_writes = false;
             }
             Action::CleanUp { .. } => self.daemons[machine] = None,
             Action::Revive | Action::ReleaseLock => {}
@@ -486,6 +523,8 @@ fn each_mutant_breaks_its_guarantee() {
         (Mutant::FailedSaveIsNotRepeated, "hangs"),
         (Mutant::PeersAreNotAwaited, "saves out of turn"),
         (Mutant::LockIsReleasedAtOnce, "lets a restart go first"),
+        (Mutant::SaveComesFirst, "loses acknowledged writes"),
+        (Mutant::WritesNeverResume, "leaves writers waiting"),
     ] {
         let found = explore(layout(2, 0, 2), 2, Some(mutant)).map_err(|(violation, _)| violation);
         assert_eq!(found, Err(expected), "{mutant:?}");

@@ -83,6 +83,8 @@ struct DirectoryState {
     pagers: BTreeMap<PagerId, RemotePager>,
     busy: BusyBlocks,
     last_pin: u64,
+    /// A bitmap of the pagers that a snapshot cut has paused.
+    paused_for_cut: u128,
     /// Block reservations (pins) for local page faults that couldn't be granted immediately, by pin
     /// ID. Each has the waker of the thread that serves the fault, and the pin state that we last
     /// told it about.
@@ -395,11 +397,16 @@ impl Directory {
     }
 
     pub(crate) fn end_cut(&self) {
-        self.change(|state| state.home.pause(0));
+        self.change(|state| state.paused_for_cut = 0);
+    }
+
+    /// Takes account of a change of [`Segment::is_in_final_pause`].
+    pub(crate) fn apply_final_pause(&self) {
+        self.change(|_| {});
     }
 
     fn pause(&self, pagers: u128) -> Result<(), NotReturned> {
-        self.change(|state| state.home.pause(pagers));
+        self.change(|state| state.paused_for_cut = pagers);
         self.recall_writers(pagers).inspect_err(|_| self.end_cut())
     }
 
@@ -730,6 +737,11 @@ impl Directory {
     /// Runs the coherence state machine after a change, and wakes every thread that now has work.
     /// `own` is the pager whose connection the calling thread serves, which doesn't need waking.
     fn advance(&self, state: &mut DirectoryState, own: Option<PagerId>) {
+        state.home.pause(if self.segment.is_in_final_pause() {
+            u128::MAX
+        } else {
+            state.paused_for_cut
+        });
         state.home.advance(&mut self.blocks());
         for (id, pager) in &state.pagers {
             let has_messages = Some(*id) != own && state.home.unsent(*id) > 0;

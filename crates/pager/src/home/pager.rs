@@ -427,6 +427,26 @@ impl Pager {
         }
     }
 
+    /// Takes account of a change of [`Segment::is_in_final_pause`]. During that pause, no program
+    /// gets write access to another page once this has returned.
+    pub fn apply_final_pause(&self) {
+        self.context.directory.apply_final_pause();
+        for mapping in self.context.programs.mappings(|_| true) {
+            // The page fault thread holds this lock from its check of the pause until it has served
+            // the fault.
+            drop(mapping.program.has_overrun.lock());
+        }
+    }
+
+    /// Whether a local program has a writable mapping without userfaultfd, whose stores we can
+    /// neither see nor stop.
+    pub fn has_unseen_stores(&self) -> bool {
+        let plain = self.context.programs.plain(&(0..u64::MAX));
+        plain
+            .iter()
+            .any(|mapping| !mapping.registration.is_read_only)
+    }
+
     /// Returns the sorted PIDs of the local processes that map the segment directly. A PID of 0
     /// stands for any processes that haven't registered with this server.
     pub fn in_place(&self) -> Vec<u32> {

@@ -41,6 +41,25 @@ pub struct CutProtect {
     pub may_be_last: bool,
 }
 
+/// The body of PAUSE_WRITES, which keeps clients from changing anything while the cluster saves the
+/// snapshot that ends it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PauseWrites {
+    /// For how many seconds the pause lasts even without the sender's connection. This is 0 until
+    /// the snapshot is saved.
+    pub keep_secs: u16,
+}
+
+/// A server's reply to PAUSE_WRITES.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WritesPaused {
+    /// Identifies the pause among those of the server's segment. If two replies have the same
+    /// number, no write was accepted between them.
+    pub number: u64,
+    /// Whether a program has a writable mapping without userfaultfd, which no server can pause.
+    pub has_unseen_stores: bool,
+}
+
 /// A server's reply to CUT_PREPARE, which says that it is ready to switch to a new snapshot epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepared {
@@ -138,6 +157,8 @@ pub enum SnapshotCreate {
     Rotating(NonZeroU32),
     /// Like `Rotating`, but usually save only the changes since the last such file.
     RotatingIncremental(NonZeroU32),
+    /// Take the schedule's next snapshot now. Unlike a checkpoint, it is pruned like the others.
+    Scheduled,
 }
 
 impl SnapshotCreate {

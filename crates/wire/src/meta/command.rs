@@ -433,6 +433,25 @@ impl Command {
     pub fn may_wait(&self) -> bool {
         matches!(self, Command::Acquire { .. } | Command::Arrive { .. })
     }
+
+    /// Whether a program asks for a change of the allocations that a snapshot saves. That excludes
+    /// a restore, and the cleanup of a session's temporary memory.
+    pub fn changes_allocations(&self) -> bool {
+        matches!(
+            self,
+            Command::Allocate(_)
+                | Command::Free { .. }
+                | Command::Resize { .. }
+                | Command::Replace { .. }
+                | Command::Release { .. }
+                | Command::FreeOrphans
+                | Command::Publish(_)
+                | Command::Rename { .. }
+                | Command::FreeNamed { .. }
+                | Command::AddChild { .. }
+                | Command::FreeChildren { .. }
+        )
+    }
 }
 
 /// What a [`Command::ReportMemory`] does if the server has lost the segment that is on record.

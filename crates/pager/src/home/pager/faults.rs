@@ -31,7 +31,7 @@ use crate::userfault::Fault;
 /// fault-around for file mappings.
 const LOAD_BLOCKS: u64 = 16;
 /// How often we recheck waiting page faults. We have to poll, because nothing wakes this thread
-/// when a lease overrun is resolved.
+/// when a lease overrun is resolved, or a final pause ends.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of one local process that is shared between the server's message thread and its page
@@ -59,7 +59,8 @@ struct WaitingFault<'a> {
     /// Whether another machine held a conflicting copy of the block when the fault arrived.
     is_contested: bool,
     /// Reserves the blocks against remote pagers. It is `None` until we first try to serve the
-    /// fault, and while the program is blocked because its `mcomp pager` has overrun a lease.
+    /// fault, while the program is blocked because its `mcomp pager` has overrun a lease, and while
+    /// a store waits for the end of a final pause.
     pin: Option<Pin<'a>>,
     since: Instant,
 }
@@ -186,7 +187,7 @@ impl Context {
             // faulting thread itself once it has replaced the pages.
             return true;
         }
-        if *has_overrun {
+        if *has_overrun || self.is_paused(waiting.fault) {
             waiting.pin = None;
             return false;
         }
@@ -276,9 +277,16 @@ impl Context {
         Ok(true)
     }
 
+    fn is_paused(&self, fault: Fault) -> bool {
+        fault.stores && self.segment.is_in_final_pause()
+    }
+
     fn cause(&self, waiting: &WaitingFault<'_>) -> String {
         let addr = self.addr_of(waiting.block);
         match waiting.pin.as_ref().map(Pin::state) {
+            None if self.is_paused(waiting.fault) => {
+                "the cluster is saving its last snapshot".to_owned()
+            }
             None => "the pager of this machine has not renewed its lease".to_owned(),
             Some(PinState::Blocked(pager)) => {
                 format!(

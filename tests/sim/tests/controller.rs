@@ -97,7 +97,9 @@ impl Mutant {
         let starts_save = |action: &mut Action| matches!(action, Action::Save(_));
         let skips_save = match self {
             Mutant::RunningSnapshotServesAsExit => facts.is_job_over(),
-            Mutant::PeriodicSnapshotServesNotice => facts.notice.is_some() && facts.end.is_none(),
+            Mutant::PeriodicSnapshotServesNotice => {
+                facts.notice.is_some() && facts.end.is_none() && !facts.has_crash_loop
+            }
             _ => false,
         };
         if skips_save && input == Input::Saved && actions.pop_if(starts_save).is_some() {

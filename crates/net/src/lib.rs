@@ -33,7 +33,7 @@
 //! - A process that accepts connections survives connection floods, and running out of file
 //!   descriptors or threads. The [`HandshakeLimiter`] bounds the CPU time of failing handshakes.
 //! - A process without a secret can't authenticate remote peers, so it listens only on loopback
-//!   addresses and Unix sockets (see [`ListenScope`]).
+//!   addresses and Unix sockets (see [`ListenScope`]), and serves only its own user and root.
 //!
 //! # Design decisions
 //!

@@ -6,9 +6,9 @@
 //! user ID. The answer can't be forged, and describes the peer at the time that it connected.
 
 use std::os::fd::AsFd;
+use std::sync::LazyLock;
 use std::{fs, io};
 
-use mcomp_wire::Role;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::geteuid;
@@ -58,15 +58,14 @@ impl PeerProcess {
     }
 }
 
-/// An unauthenticated peer asked for a role that its user must not have. The message is sent to the
+/// A process without a secret has rejected a peer because of its user. The message is sent to the
 /// peer, so "this process" means the peer.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "without a secret, the role {role} is for user {owner}, the owner of the server, and {peer}: \
-     run it as that user, or create a secret with `mcomp secret create`"
+    "without a secret, the cluster serves only its owner (user {owner}) and root, but {peer}: run \
+     it as that user, or give the cluster a secret with `mcomp secret create`"
 )]
-pub(crate) struct RoleDenied {
-    role: Role,
+pub(crate) struct UserDenied {
     owner: u32,
     peer: UntrustedPeer,
 }
@@ -85,16 +84,12 @@ pub enum UntrustedPeer {
     UnknownUser(io::Error),
 }
 
-/// Checks whether a peer is allowed to act in `role` when the cluster has no secret.
-///
-/// Anyone can be a client. The node and admin roles can read and replace all memory, so they are
-/// restricted to local processes that run as root or as our own user.
-pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(), RoleDenied> {
-    if role == Role::Client {
-        return Ok(());
-    }
-    let owner = own_user();
-    check_own_user_or_root(stream).map_err(|peer| RoleDenied { role, owner, peer })
+/// Checks whether a server or snapshot process that has no secret may serve this peer.
+pub(crate) fn check_user_without_secret(stream: &Stream) -> Result<(), UserDenied> {
+    check_own_user_or_root(stream).map_err(|peer| UserDenied {
+        owner: own_user(),
+        peer,
+    })
 }
 
 /// Succeeds only if the kernel confirms that the peer runs on this machine, as root or as our own
@@ -117,8 +112,11 @@ pub(crate) fn is_own_user_or_root(user: u32) -> bool {
 /// Whether `user` might stand for several users. The kernel reports all users that have no ID in
 /// our user namespace as one *overflow user*, and that can be our own ID too.
 fn may_be_unmapped(user: u32) -> bool {
-    let overflow = fs::read_to_string("/proc/sys/kernel/overflowuid").unwrap_or_default();
-    if user != overflow.trim().parse().unwrap_or(DEFAULT_OVERFLOW_USER) {
+    static OVERFLOW_USER: LazyLock<u32> = LazyLock::new(|| {
+        let text = fs::read_to_string("/proc/sys/kernel/overflowuid").unwrap_or_default();
+        text.trim().parse().unwrap_or(DEFAULT_OVERFLOW_USER)
+    });
+    if user != *OVERFLOW_USER {
         return false;
     }
     let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
@@ -261,21 +259,18 @@ mod tests {
     }
 
     #[test]
-    fn roles_without_a_secret_depend_on_the_user() {
+    fn admission_without_a_secret_depends_on_the_user() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let near = TcpStream::connect(address).unwrap();
         let far = Stream::from(listener.accept().unwrap().0);
-        check_role_without_secret(&far, Role::Admin).unwrap();
+        check_user_without_secret(&far).unwrap();
         drop(near);
-        let message = check_role_without_secret(&far, Role::Node)
-            .unwrap_err()
-            .to_string();
+        let message = check_user_without_secret(&far).unwrap_err().to_string();
         assert!(
             message.contains("the user of this process is unknown"),
             "{message}"
         );
-        check_role_without_secret(&far, Role::Client).unwrap();
         if !is_root_or_skip("only root can act as another user") {
             return;
         }
@@ -285,9 +280,7 @@ mod tests {
         };
         let _near = std::thread::scope(|scope| scope.spawn(connect).join().unwrap());
         let far = Stream::from(listener.accept().unwrap().0);
-        let message = check_role_without_secret(&far, Role::Admin)
-            .unwrap_err()
-            .to_string();
+        let message = check_user_without_secret(&far).unwrap_err().to_string();
         assert!(
             message.contains("this process belongs to user 7"),
             "{message}"

@@ -1,15 +1,20 @@
 //! `mcomp secret`, and clusters with a secret: keys are created, used by every command, replaced
 //! while the cluster runs, and removed.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use mcomp_net::auth::Keyring;
-use mcomp_wire::Role;
+use mcomp_net::{Endpoint, unix_name};
+use mcomp_test_support::stranger;
+use mcomp_wire::{Role, Status};
 use serde_json::{Value, json};
 
 use super::security::rejections_except_delays;
 use crate::harness::{Cluster, Setup, as_stranger, is_root_or_skip, mcomp};
+use crate::raw::{Peer, hello};
 
 /// Runs a command that must exit with `code`, and returns stdout, and for errors also stderr.
 fn run(cluster: &Cluster, args: &[&str], code: i32) -> String {
@@ -245,15 +250,64 @@ fn without_a_secret_another_user_is_told_the_owner() {
     for path in [cluster.dir.path(), cluster.config_path()] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let output = as_stranger(cluster.command(&["snapshot", "create"]))
-        .output()
-        .expect("mcomp runs");
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(77), "{message}");
-    assert!(
-        message.contains("the role admin is for user 0") && message.contains("user 54321"),
-        "{message}"
-    );
+    cluster.ok(&["write", "0", "private"]);
+    let commands: [&[&str]; 4] = [
+        &["read", "0", "7"],
+        &["write", "0", "changed"],
+        &["--remote", "write", "0", "changed"],
+        &["snapshot", "create"],
+    ];
+    for args in commands {
+        let output = as_stranger(cluster.command(args))
+            .output()
+            .expect("mcomp runs");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(77), "{message}");
+        assert!(
+            message.contains("only its owner (user 0)") && message.contains("user 54321"),
+            "{message}"
+        );
+    }
+    assert_eq!(cluster.client().read_vec(0, 7).unwrap(), b"private");
+}
+
+#[test]
+fn without_a_secret_no_socket_serves_another_user() {
+    if !is_root_or_skip("only root can act as another user") {
+        return;
+    }
+    let mut cluster = Setup::new(1, "64KiB").prepare();
+    let address = cluster.address(0);
+    let (host, _) = address.split_once(':').expect("a port");
+    let http = [9401, 9501].map(|port| format!("{host}:{port}"));
+    let lines = format!("http = {:?}\nsnapshot_http = {:?}", http[0], http[1]);
+    cluster.reset(Setup::new(1, "64KiB").with(&lines));
+    cluster.start_all_servers();
+    cluster.start_snapshotter(0);
+
+    for address in [cluster.address(0), cluster.snapshot_address(0)] {
+        let name = unix_name(cluster.config().name(), 0, &address);
+        for endpoint in [Endpoint::Tcp(address), Endpoint::Unix(name)] {
+            for role in Role::ALL {
+                let hello = hello(&cluster, 0, *role);
+                Peer::open(&endpoint, &hello);
+                let mut peer = stranger::as_stranger(|| Peer::connect(&endpoint));
+                let reply = peer.handshake(&hello).expect_err("a rejection");
+                assert_eq!(reply.expect("a reply").status(), Status::Denied);
+            }
+        }
+    }
+    for address in &http {
+        let connect = || TcpStream::connect(address).expect("a connection");
+        for (mut stream, status) in [(connect(), 200), (stranger::as_stranger(connect), 403)] {
+            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+            let response = std::io::read_to_string(stream).expect("a response");
+            assert!(
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{response}"
+            );
+        }
+    }
 }
 
 /// Servers encrypt large reads of each other's replicas, although they send the blocks separately.

@@ -215,6 +215,16 @@ impl Cluster {
         self.dir.path().join("mcomp.secret")
     }
 
+    /// Gives `user` a private file with the client's key, and returns its path. Only root can.
+    pub(crate) fn give_client_key_to(&self, user: u32) -> PathBuf {
+        let path = self.dir.path().join(format!("{user}.secret"));
+        let keyring = Keyring::load(&self.secret_path()).expect("the cluster has a secret");
+        let key = keyring.only(&[mcomp_wire::Role::Client]).expect("a key");
+        key.store(&path, "", true).expect("the key is written");
+        std::os::unix::fs::chown(&path, Some(user), None).expect("the test runs as root");
+        path
+    }
+
     pub(crate) fn snapshot_dir(&self) -> PathBuf {
         self.dir.path().join("snapshots")
     }
@@ -297,6 +307,18 @@ impl Cluster {
             "mcomp {args:?}: {output:?}"
         );
         output
+    }
+
+    /// Gets the cluster's first allocation over with, which would fail after a write by plain
+    /// address. Later allocations take such memory.
+    pub(crate) fn allocate_and_free(&self) {
+        let spec = mcomp_client::meta::AllocationSpec {
+            size: mcomp_wire::BLOCK_SIZE,
+            ..Default::default()
+        };
+        let session = self.client().session().expect("a session");
+        let addr = session.allocate(spec).expect("an allocation").addr;
+        session.free(addr, None).expect("a free");
     }
 
     /// Waits until every server serves all of its memory.

@@ -5,6 +5,8 @@
 mod discards;
 /// Programs, pagers and servers are killed, stopped and cut off.
 mod faults;
+/// Stores wait while the cluster saves its last snapshot.
+mod final_pause;
 /// Pagers that break the rules.
 mod hostile;
 /// Pagers of jobs, their ends, and the service.
@@ -381,6 +383,7 @@ fn only_listed_users_map_in_place() {
         return;
     }
     let mut cluster = Setup::new(1, "1MiB")
+        .secret(&mcomp_net::auth::Keyring::random().expect("random numbers"))
         .with("[mapping]\nusers = \"65533\"")
         .start_servers();
     cluster.wait_until_serving();
@@ -392,7 +395,12 @@ fn only_listed_users_map_in_place() {
     std::fs::set_permissions(&folder, PermissionsExt::from_mode(0o711)).expect("our own folder");
     copy_program(&test, &folder.join("test"));
     copy_program(MCOMP.as_ref(), &folder.join("mcomp"));
-    let start = |user: &str, config: &std::path::Path| {
+    let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    let start = |user: u32, text: &str| {
+        let key = cluster.give_client_key_to(user);
+        let config = folder.join(format!("{user}.cfg"));
+        let text = text.replace("mcomp.secret", key.to_str().expect("a path"));
+        std::fs::write(&config, text).expect("a file");
         let script = format!(
             "shift && exec setpriv --reuid {user} '{}/test' \"$@\"",
             folder.display()
@@ -403,7 +411,7 @@ fn only_listed_users_map_in_place() {
             .env(program::CONFIG, config);
         Program::start(with_prefix(&["sh", "-c", &script, "sh"], command).current_dir(&folder))
     };
-    let mut programs = ["65533", "65534"].map(|user| start(user, cluster.config_path()));
+    let mut programs = [65533, 65534].map(|user| start(user, &text));
     for program in programs.iter_mut() {
         for line in ["map-all", "add 0 1000 8"] {
             program.ok(line);
@@ -418,14 +426,8 @@ fn only_listed_users_map_in_place() {
             == true
     };
     assert_eq!(programs.each_ref().map(is_in_place), [true, false]);
-    let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
-    std::fs::write(
-        folder.join("own.cfg"),
-        text.replace("\"65533\"", "\"65534\""),
-    )
-    .expect("a file");
     assert!(
-        start("65534", &folder.join("own.cfg"))
+        start(65534, &text.replace("\"65533\"", "\"65534\""))
             .ask("map-all")
             .contains("mapping.users"),
         "the server decides"

@@ -6,15 +6,15 @@ use mcomp_wire::{Kind, Status};
 
 use crate::accept::rejections::{Rejection, RejectionCause};
 use crate::frame::{ReceiveBuffer, ReceivedFrame};
-use crate::peer::check_role_without_secret;
+use crate::peer::check_user_without_secret;
 use crate::stream::Stream;
 
 /// Decodes the peer's HELLO, and checks that the peer is allowed to act in the role that it
 /// requests.
 ///
 /// A process with a secret must have called [`Stream::accept_tls`], and the role must be the one
-/// whose key the peer presented. Without a secret, anyone can be a client, but the other roles
-/// require the kernel to confirm that the peer runs on this machine as root or as our own user.
+/// whose key the peer presented. Without a secret, the kernel must confirm that the peer runs on
+/// this machine as root or as our own user, and it can then have any role.
 pub fn admit(
     stream: &Stream,
     input: &ReceiveBuffer,
@@ -37,7 +37,7 @@ pub fn admit(
             );
             return Err(Rejection::denied(RejectionCause::WrongKey, message));
         }
-        None => check_role_without_secret(stream, hello.role)
+        None => check_user_without_secret(stream)
             .map_err(|error| Rejection::denied(RejectionCause::NoKey, error.to_string()))?,
     }
     // These bytes were encrypted, but we might read the rest of their frame from the bare socket,

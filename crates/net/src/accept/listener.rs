@@ -32,6 +32,7 @@ const BACKLOG: i32 = 4096;
 #[derive(Debug)]
 pub struct Listener {
     endpoint: Endpoint,
+    scope: ListenScope,
     /// The non-blocking listening sockets, which may be shared with [`KeptListeners`]. Never empty.
     sockets: Vec<Arc<Socket>>,
     /// A round-robin counter that selects the socket to try first, so that a flood on one socket
@@ -53,10 +54,19 @@ pub struct KeptListeners(Vec<(Endpoint, Vec<Arc<Socket>>)>);
 /// The addresses on which a process is allowed to listen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenScope {
-    /// Only loopback addresses, which other machines can't reach.
+    /// Only loopback addresses, which other machines can't reach. This is for a process without a
+    /// secret.
     Loopback,
     /// Any address.
     Any,
+}
+
+/// Whether another socket already holds the TCP port that a process is going to listen on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Port {
+    Free,
+    /// See [`KeptListeners::open_reserved_tcp`].
+    Reserved,
 }
 
 /// Why a process couldn't start listening.
@@ -109,16 +119,40 @@ impl KeptListeners {
     /// Listens on `host:port` if `scope` allows it, reusing the kept sockets for that address if
     /// there are any.
     pub fn open_tcp(&self, address: &str, scope: ListenScope) -> Result<Listener, ListenError> {
+        self.open_port(address, scope, Port::Free)
+    }
+
+    /// Like [`KeptListeners::open_tcp`], for a port that a scratch cluster's node daemon keeps
+    /// bound. We share it through `SO_REUSEPORT`, which Linux allows only within one user. That
+    /// option would also let a second process listen there, so open the Unix socket first, which
+    /// fails in such a process.
+    pub fn open_reserved_tcp(
+        &self,
+        address: &str,
+        scope: ListenScope,
+    ) -> Result<Listener, ListenError> {
+        self.open_port(address, scope, Port::Reserved)
+    }
+
+    fn open_port(
+        &self,
+        address: &str,
+        scope: ListenScope,
+        port: Port,
+    ) -> Result<Listener, ListenError> {
         let endpoint = Endpoint::Tcp(address.to_owned());
         let sockets = match self.find(&endpoint) {
             Some(kept) => kept,
-            None if scope.allows(address) => bind_tcp(address)?,
+            None if scope.allows(address) => bind_tcp(address, port)?,
             None => return Err(ListenError::Exposed),
         };
         // Check the addresses that are actually bound, because the host name may have resolved
         // differently when the sockets were created.
         scope.check_bound(&sockets)?;
-        Ok(Listener::new(endpoint, sockets)?)
+        Ok(Listener {
+            scope,
+            ..Listener::new(endpoint, sockets)?
+        })
     }
 
     /// Listens on the Unix socket `name`, reusing the kept sockets for that name if there are any.
@@ -155,7 +189,7 @@ impl Listener {
     /// the Unix socket's name.
     pub fn bind(endpoint: &Endpoint) -> io::Result<Listener> {
         let sockets = match endpoint {
-            Endpoint::Tcp(address) => bind_tcp(address)?,
+            Endpoint::Tcp(address) => bind_tcp(address, Port::Free)?,
             Endpoint::Unix(name) => vec![bind_unix(name)?],
         };
         Listener::new(endpoint.clone(), sockets)
@@ -168,6 +202,7 @@ impl Listener {
         let closed = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Listener {
             endpoint,
+            scope: ListenScope::Any,
             sockets,
             turn: AtomicUsize::new(0),
             is_closed: AtomicBool::new(false),
@@ -179,6 +214,11 @@ impl Listener {
     /// 0 was requested. Returns `None` for a Unix socket.
     pub fn tcp_address(&self) -> Option<SocketAddr> {
         tcp_address(&self.sockets[0])
+    }
+
+    /// Returns the scope with which a TCP listener was opened.
+    pub(crate) fn scope(&self) -> ListenScope {
+        self.scope
     }
 
     /// Waits for the next connection.
@@ -310,7 +350,7 @@ fn bind_unix(name: &str) -> io::Result<Arc<Socket>> {
     Ok(Arc::new(socket))
 }
 
-fn bind_tcp(address: &str) -> io::Result<Vec<Arc<Socket>>> {
+fn bind_tcp(address: &str, port: Port) -> io::Result<Vec<Arc<Socket>>> {
     let mut addresses = Vec::new();
     // Deduplicate, because `/etc/hosts` can list the same address twice.
     for found in address.to_socket_addrs()? {
@@ -318,12 +358,12 @@ fn bind_tcp(address: &str) -> io::Result<Vec<Arc<Socket>>> {
             addresses.push(found);
         }
     }
-    bind_all(&addresses)
+    bind_all(&addresses, port)
 }
 
 /// Listens on each of `addresses` that belongs to this machine, and skips the others. An address
 /// that is already in use is an error, because some peers would reach the wrong process.
-fn bind_all(addresses: &[SocketAddr]) -> io::Result<Vec<Arc<Socket>>> {
+fn bind_all(addresses: &[SocketAddr], port: Port) -> io::Result<Vec<Arc<Socket>>> {
     let has_ipv4 = addresses.iter().any(SocketAddr::is_ipv4);
     let mut sockets: Vec<Arc<Socket>> = Vec::new();
     let mut absence = io::Error::new(ErrorKind::NotFound, "the name has no address");
@@ -333,7 +373,7 @@ fn bind_all(addresses: &[SocketAddr]) -> io::Result<Vec<Arc<Socket>>> {
         if let Some(first) = sockets.first().and_then(|socket| tcp_address(socket)) {
             address.set_port(first.port());
         }
-        match bind_address(address, has_ipv4) {
+        match bind_address(address, has_ipv4, port) {
             Ok(socket) => sockets.push(Arc::new(socket)),
             Err(error) if Errno::from_io_error(&error).is_some_and(is_absent_address) => {
                 absence = error
@@ -360,9 +400,12 @@ pub fn is_absent_address(errno: Errno) -> bool {
     .contains(&errno)
 }
 
-fn bind_address(address: SocketAddr, has_ipv4: bool) -> io::Result<Socket> {
+fn bind_address(address: SocketAddr, has_ipv4: bool, port: Port) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
+    if port == Port::Reserved {
+        socket.set_reuse_port(true)?;
+    }
     // By default, binding `::` also claims the port on all IPv4 addresses, which would conflict
     // with our IPv4 sockets.
     if has_ipv4 && address.is_ipv6() && address.ip().is_unspecified() {
@@ -410,9 +453,8 @@ mod tests {
             return skip("this machine has no IPv6");
         }
         let bind = |texts: &[&str]| {
-            bind_all(&Vec::from_iter(
-                texts.iter().map(|text| text.parse().unwrap()),
-            ))
+            let addresses = Vec::from_iter(texts.iter().map(|text| text.parse().unwrap()));
+            bind_all(&addresses, Port::Free)
         };
         // The port that the first socket selects may be in use on the other address.
         let addresses = [

@@ -6,7 +6,8 @@
 //!   most. Idle clients therefore can't lock others out.
 //! - Request heads are limited in length, request bodies are ignored, and both receiving and
 //!   sending have timeouts.
-//! - There is no authentication: anyone who can reach the endpoint gets a response.
+//! - There is no authentication. A process with a secret responds to anyone who can reach the
+//!   endpoint, and one without a secret only to its own user and root.
 //! - There are no persistent connections, because a monitoring system sends only one request every
 //!   few seconds.
 //!
@@ -24,7 +25,8 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{HttpHead, HttpHeadError, HttpResponse, MAX_HEAD_BYTES};
-use crate::{Listener, PeerOrigin};
+use crate::peer::check_user_without_secret;
+use crate::{ListenScope, Listener, PeerOrigin, Stream};
 
 /// Maximum number of open connections.
 const MAX_CONNECTIONS: usize = 16;
@@ -127,6 +129,16 @@ impl HttpState {
                 self.accept(&mut exchanges);
             }
         }
+    }
+
+    /// Returns the response to a request for `path` that has arrived on `stream`.
+    fn response(&self, stream: &TcpStream, path: &str) -> io::Result<HttpResponse> {
+        if self.listener.scope() == ListenScope::Loopback
+            && let Err(denied) = check_user_without_secret(&Stream::from(stream.try_clone()?))
+        {
+            return Ok(HttpResponse::text(403, &denied.to_string()));
+        }
+        Ok((self.respond)(path))
     }
 
     /// Waits until a socket is ready or the earliest deadline passes. Returns one readiness flag
@@ -268,9 +280,9 @@ impl Exchange {
                 let count = self.stream.read(&mut bytes[..room])?;
                 head.extend_from_slice(&bytes[..count]);
                 let response = match parse(head) {
-                    Ok(Some(request)) => {
-                        (state.respond)(request.path).bytes(request.head_only, false)
-                    }
+                    Ok(Some(request)) => state
+                        .response(&self.stream, request.path)?
+                        .bytes(request.head_only, false),
                     Ok(None) => return Ok(count > 0),
                     Err(response) => response.bytes(false, false),
                 };

@@ -162,7 +162,7 @@ fn processes_reject_a_secret_that_others_can_read() {
 /// read.
 #[test]
 fn another_user_of_the_machine_reads_through_the_socket() {
-    let cluster = Setup::new(1, "64KiB").start_servers();
+    let cluster = with_secret(1, "64KiB").start_servers();
     cluster.client().write_at(0, b"for all").unwrap();
     let segment = cluster.segment_path(0).metadata().unwrap();
     assert_eq!(segment.mode() & 0o7777, 0o600);
@@ -175,6 +175,8 @@ fn another_user_of_the_machine_reads_through_the_socket() {
         let before = requests();
         let mut command = cluster.command(&["shell"]);
         if is_stranger {
+            let key = cluster.give_client_key_to(54321);
+            command.env("MCOMP_SECURITY_SECRET_FILE", key);
             command = as_stranger(command);
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped());

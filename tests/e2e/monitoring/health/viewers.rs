@@ -79,7 +79,9 @@ fn doctor_of_another_user_sees_only_the_cluster() {
     if !is_root_or_skip("only root can be another user") {
         return;
     }
-    let mut cluster = setup(2).start();
+    let keys = Keyring::random().expect("random numbers");
+    let mut cluster = setup(2).secret(&keys).start();
+    let key = cluster.give_client_key_to(54321);
     cluster.ok(&["snapshot", "create"]);
     let program = cluster.dir.path().join("mcomp");
     copy_program(MCOMP.as_ref(), &program);
@@ -93,6 +95,7 @@ fn doctor_of_another_user_sees_only_the_cluster() {
             .arg("doctor")
             .arg("--config")
             .arg(cluster.config_path())
+            .env("MCOMP_SECURITY_SECRET_FILE", &key)
             .uid(54321)
             .gid(54321);
         let output = command.output().expect("mcomp runs");

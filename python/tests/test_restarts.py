@@ -168,19 +168,59 @@ def test_a_crash_loop_ends_a_programs_cluster_after_the_memory_is_saved(tmp_path
 
 
 def test_a_process_that_cannot_start_says_why_and_keeps_its_memory(tmp_path, caplog):
-    def free_the_port():
+    def has_warned():
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                squatter.accept()[0].close()
+        return "keeps its memory" in caplog.text
+
+    def free_the_name():
         with squatter:
-            wait_until(lambda: "keeps its memory" in caplog.text)
+            wait_until(has_warned)
 
     with mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
         mcomp.put("state", b"kept")
         command("kill", "0")
-        squatter = socket.create_server(port_of(cluster.config, "address"))
-        user = threading.Thread(target=free_the_port)
+        # A server doesn't start while its own user listens on its Unix socket.
+        name = tomllib.loads(Path(cluster.config).read_text())["cluster"]["name"]
+        host, port = port_of(cluster.config, "address")
+        squatter = socket.socket(socket.AF_UNIX)
+        squatter.bind(f"\0mcomp.{name}.0.{port}.{host}")
+        squatter.listen()
+        squatter.setblocking(False)
+        user = threading.Thread(target=free_the_name)
         user.start()
     user.join()
     assert re.search("keeps its memory.*keeps dying.*in use", caplog.text)
     assert only_snapshot(tmp_path).get("state") == b"kept"
+
+
+def socket_of_another_user():
+    os.seteuid(54321)
+    try:
+        return socket.socket()
+    finally:
+        os.seteuid(0)
+
+
+@pytest.mark.root("only root can act as another user")
+@pytest.mark.parametrize("ports", [None, "21400:21420"])
+def test_no_other_user_gets_the_port_of_a_dead_process(ports):
+    with mcomp.scratch(1, "1MiB", ports=ports) as cluster:
+        mcomp.put("state", b"kept")
+        for key, process in [("address", ["0"]), ("snapshot", ["0", "--snapshotter"])]:
+            address = port_of(cluster.config, key)
+            command("kill", *process)
+            with socket_of_another_user() as other:
+                other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                with pytest.raises(OSError, match="in use"):
+                    other.bind(address)
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(address)
+            command("start", *process)
+            socket.create_connection(address).close()
+        assert mcomp.get("state") == b"kept"
 
 
 class BrokenJob:

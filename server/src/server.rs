@@ -118,6 +118,7 @@ impl Server {
             &unix_name(config.name(), id, &address),
             &local,
             scope,
+            config.is_scratch(),
         );
         let server = listeners.and_then(|listeners| {
             let http = match early_http {
@@ -364,6 +365,7 @@ impl Server {
             pager.stop();
         }
         if have_all_exited {
+            self.context.final_pause.end_if_saved();
             self.context.segment.mark_clean();
         }
         have_all_exited
@@ -570,12 +572,14 @@ fn open_log(path: &Path) -> Result<OpLog, StartError> {
     })
 }
 
-/// Listens on the Unix socket named `unix` and on the TCP address `tcp`.
+/// Listens on the Unix socket named `unix` and on the TCP address `tcp`, whose port `is_reserved`
+/// if a node daemon holds it for us.
 fn listen(
     options: &ServerOptions,
     unix: &str,
     tcp: &str,
     scope: ListenScope,
+    is_reserved: bool,
 ) -> Result<Vec<Arc<Listener>>, StartError> {
     let id = options.id;
     let kept = &options.listeners;
@@ -583,9 +587,12 @@ fn listen(
     let unix = kept
         .open_unix(unix)
         .map_err(|error| failed(Endpoint::Unix(unix.to_owned()), error.into()))?;
-    let tcp = kept
-        .open_tcp(tcp, scope)
-        .map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;
+    let opened = if is_reserved {
+        kept.open_reserved_tcp(tcp, scope)
+    } else {
+        kept.open_tcp(tcp, scope)
+    };
+    let tcp = opened.map_err(|error| failed(Endpoint::Tcp(tcp.to_owned()), error))?;
     Ok(vec![Arc::new(unix), Arc::new(tcp)])
 }
 
@@ -613,7 +620,7 @@ mod tests {
     #[test]
     fn an_open_socket_without_a_secret_is_rejected() {
         let unix = format!("mcomp-server-open.{}", std::process::id());
-        let open = |scope| listen(&ServerOptions::default(), &unix, "0.0.0.0:0", scope);
+        let open = |scope| listen(&ServerOptions::default(), &unix, "0.0.0.0:0", scope, false);
         assert!(matches!(
             open(ListenScope::Loopback),
             Err(StartError::Exposed { .. })
@@ -634,6 +641,7 @@ mod tests {
                 &unix,
                 &address,
                 ListenScope::Loopback,
+                false,
             )
         };
         assert!(matches!(open(), Err(StartError::Listen { .. })));

@@ -16,10 +16,9 @@ use mcomp_config::{Config, Overrides};
 use mcomp_process::{name_limit, spawn_thread};
 use mcomp_server::segment_spec;
 use mcomp_shm::AnonymousFile;
-use mcomp_snapshot::SnapshotError;
 use mcomp_snapshot::file::Folder;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::SIGHUP;
 use uuid::Uuid;
 
 use super::batch::{self, Sigterm};
@@ -29,12 +28,12 @@ use super::channel::{
 };
 use super::client_node::{self, NodeDaemonEnd};
 use super::daemon_driver::{Connections, DaemonDriver, DaemonEvent, Recipients, Upkeep};
+use super::daemon_signals::listen_for_signals;
 use super::launch_spec::{self, LaunchSpec, Launcher};
 use super::options::PROGRESS_INTERVAL;
 use super::ports::{Ports, ReservedPort};
 use super::status::Publisher;
 use super::{addresses, snapshots};
-use crate::interrupt::{self, Response};
 use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent, RespawnReport, run_servers, stop_signals};
 use crate::{Console, Error};
@@ -148,19 +147,6 @@ pub fn run_node_daemon(
     Ok(NodeDaemonEnd::Done)
 }
 
-/// Catches signals. Only SIGHUP stops this node daemon. SIGTERM and SIGINT are warnings, after
-/// which the job still needs its memory, so we only call `on_sigterm`.
-fn listen_for_signals(on_sigterm: impl Fn() + Send + 'static) -> io::Result<Events> {
-    let warnings = interrupt::catch(&[SIGINT, SIGTERM], move |caught| {
-        if caught.signal == SIGTERM {
-            on_sigterm();
-        }
-        Response::Handled
-    })?;
-    std::mem::forget(warnings);
-    Events::listen(&interrupt::unless_ignored(&[SIGHUP]))
-}
-
 fn announce(
     console: &dyn Console,
     listeners: &[TcpListener],
@@ -244,10 +230,10 @@ fn serve(
     };
     let folder = ScratchFolder::named(&cluster)?;
     let mut presence = folder.enter()?;
-    // We keep the ports reserved until the cluster ends, so that the kernel cannot assign one to
-    // another program while its process is being restarted.
+    // We keep the ports reserved until the cluster ends, so that no other program or user gets one
+    // while its process is being restarted.
     let reserved = (0..ports)
-        .map(|_| daemon.ports.reserve(ip))
+        .map(|_| daemon.ports.reserve(ip)?.share_with_child())
         .collect::<io::Result<Vec<_>>>();
     let reserved =
         reserved.map_err(|error| Error::system(format_args!("find free ports at {ip}"), error))?;
@@ -270,6 +256,7 @@ fn serve(
         config: text,
         ids,
         shared_key,
+        takes_folder,
     }) = next_request(requests, events)
     else {
         return Ok(());
@@ -283,7 +270,7 @@ fn serve(
     presence.configure(keyring, &text)?;
     let mut newest_cut = None;
     if ids.contains(&config.snapshot().master) {
-        newest_cut = prepare_snapshots(&mut presence, &config, shared_key)?;
+        newest_cut = prepare_snapshots(&mut presence, &config, shared_key, takes_folder)?;
     }
     let to_driver = &connections.events;
     let _ = to_driver.send(DaemonEvent::Configured(Box::new(config.clone())));
@@ -395,33 +382,19 @@ fn next_request(
     None
 }
 
-/// Creates the snapshot folder on the snapshot master's machine. If there is a `shared_key`, checks
-/// that the folder contains the signing key with this fingerprint. Returns the cut ID of the newest
-/// snapshot in the user's folder, if we can see one.
+/// Creates and checks the snapshot folder on the snapshot master's machine. Returns the cut ID of
+/// the newest snapshot in the user's folder, if we can see one.
 fn prepare_snapshots(
     presence: &mut Presence,
     config: &Config,
     shared_key: Option<String>,
+    takes_folder: bool,
 ) -> Result<Option<Uuid>, Error> {
     let dir = &config.snapshot().dir;
     if *dir == presence.folder().snapshots() {
         return presence.create_snapshots().map(|_| None);
     }
-    let key = snapshots::prepare_folder(dir)?;
-    // A job that doesn't resume takes no folder, so an earlier run's record would supersede its
-    // snapshots. We clear that record here, because the controller might not see the folder.
-    if shared_key.is_none() {
-        let cleared = Folder::open(dir).and_then(|folder| folder.clear_run());
-        cleared.map_err(SnapshotError::from)?;
-    }
-    if shared_key.is_some_and(|shared| shared != key) {
-        let text = format!(
-            "{} is not the folder that the controller sees, so the next job could not resume from \
-             it: choose a folder on a shared file system",
-            dir.display()
-        );
-        return Err(Error::Usage(text));
-    }
+    snapshots::prepare_for_master(dir, shared_key.as_deref(), takes_folder)?;
     let newest_cut = Folder::open(dir).and_then(|folder| folder.newest_cut());
     Ok(newest_cut.ok().flatten())
 }

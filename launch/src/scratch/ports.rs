@@ -75,8 +75,8 @@ pub(super) struct Ports {
     pub(super) servers: usize,
 }
 
-/// A TCP port reserved for a process that has yet to start, or is being restarted. While this value
-/// exists, neither the kernel nor another node daemon picks the port, but our process can bind it.
+/// A TCP port that we have bound, but don't listen on. While this value exists, connections are
+/// refused, and neither the kernel nor another node daemon picks the port.
 #[derive(Debug)]
 pub(super) struct ReservedPort {
     pub(super) address: SocketAddr,
@@ -102,21 +102,10 @@ impl Ports {
 
 impl ReservedPort {
     fn any(ip: IpAddr) -> io::Result<ReservedPort> {
-        let mut socket = new_socket(ip)?;
+        // With SO_REUSEADDR, the kernel could give us a port that another node daemon has reserved.
+        let socket = new_socket(ip)?;
         bind(&socket, &SocketAddr::new(ip, 0))?;
-        // SO_REUSEADDR lets the server bind this port later. We set it only after our own bind,
-        // because otherwise the kernel could give us a port that another node daemon has reserved.
-        sockopt::set_socket_reuseaddr(&socket, true)?;
         let address = SocketAddr::try_from(getsockname(&socket)?)?;
-        // gVisor ignores the option on a socket that is already bound. So we try what the server
-        // will do, and if that fails, move the reservation to a socket that had the option first.
-        let second = new_socket(ip)?;
-        sockopt::set_socket_reuseaddr(&second, true)?;
-        if bind(&second, &address).is_err() {
-            drop(socket);
-            bind(&second, &address)?;
-            socket = second;
-        }
         Ok(ReservedPort {
             address,
             socket,
@@ -141,8 +130,28 @@ impl ReservedPort {
         })
     }
 
+    /// Lets our server or snapshot process listen on the port, and keeps other users from it, also
+    /// while that process is dead. Linux lets any user share a port through SO_REUSEADDR, but only
+    /// the same user through SO_REUSEPORT.
+    pub(super) fn share_with_child(mut self) -> io::Result<ReservedPort> {
+        sockopt::set_socket_reuseaddr(&self.socket, false)?;
+        sockopt::set_socket_reuseport(&self.socket, true)?;
+        // gVisor ignores options on a socket that is already bound. So we try what the child will
+        // do, and if that fails, move the reservation to a socket that had the options first.
+        let second = new_socket(self.address.ip())?;
+        sockopt::set_socket_reuseaddr(&second, true)?;
+        sockopt::set_socket_reuseport(&second, true)?;
+        if bind(&second, &self.address).is_err() {
+            self.socket = second;
+            bind(&self.socket, &self.address)?;
+        }
+        Ok(self)
+    }
+
     /// Listens on the port ourselves. From then on, nobody else can bind it.
     pub(super) fn listen(self) -> io::Result<TcpListener> {
+        // Our connections inherit the option, so that they don't block the port after they end.
+        sockopt::set_socket_reuseaddr(&self.socket, true)?;
         listen(&self.socket, 128)?;
         Ok(TcpListener::from(self.socket))
     }
@@ -160,7 +169,13 @@ fn new_socket(ip: IpAddr) -> io::Result<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
+    use mcomp_net::{KeptListeners, ListenError, ListenScope, Listener};
+
     use super::*;
+
+    fn listen_as_child(address: SocketAddr) -> Result<Listener, ListenError> {
+        KeptListeners::default().open_reserved_tcp(&address.to_string(), ListenScope::Any)
+    }
 
     #[test]
     fn a_range_is_written_as_in_dask() {
@@ -183,8 +198,9 @@ mod tests {
         let reserved = [(); 2].map(|()| ports.reserve(ip).unwrap());
         let error = ports.reserve(ip).unwrap_err().to_string();
         assert!(error.contains("needs 3"), "{error}");
-        for port in &reserved {
-            TcpListener::bind(port.address).unwrap();
+        for port in reserved {
+            let port = port.share_with_child().unwrap();
+            listen_as_child(port.address).unwrap();
         }
     }
 }

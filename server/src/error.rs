@@ -38,7 +38,8 @@ pub enum StartError {
     #[error(
         "server {id} is already running as process {pid}, which serves {path}: to restart it, \
          stop it with `kill {pid}`, wait for it to exit, and try again; its memory is kept; if \
-         it is frozen, resume it with `kill -CONT {pid}`",
+         it is frozen, resume it with `kill -CONT {pid}`; if `mcomp up` has started it, run \
+         `mcomp up --restart {id}` instead",
         path = path.display()
     )]
     AlreadyRunning {

@@ -83,7 +83,10 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
             local.id, local.entry.address
         );
         let config = shell_quoted(environment.config.path());
-        let fix = format!("change cluster.name in {config}; or stop the other cluster: kill {pid}");
+        let fix = format!(
+            "change cluster.name in {config}; or stop the other cluster through its `mcomp up`, \
+             and if it has none: kill {pid}"
+        );
         return Finding::fail(SEGMENT, path, what, fix);
     }
     let start = || environment.start_command(ClusterProcess::Server(local.id));

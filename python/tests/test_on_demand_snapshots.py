@@ -172,7 +172,11 @@ def test_plain_bytes_are_never_dropped_silently(tmp_path, caplog):
         assert mcomp.raw.read(address, 4) == b"kept"
     with mcomp.scratch(2, resume=tmp_path):
         assert mcomp.raw.read(address, 4) == b"kept"
+        with pytest.raises(ValueError, match=f"mcomp fill {address // 4096 * 4096} 4096 0"):
+            mcomp.create("table", 1, "u1")
+        mcomp.raw.write(address, bytes(4))
         mcomp.create("table", 1, "u1")
+        mcomp.raw.write(address, b"kept")
     assert remedy not in caplog.text
     mcomp.scratch(1, resume=tmp_path).close()
     assert remedy in caplog.text

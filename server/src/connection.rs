@@ -5,7 +5,8 @@
 //! - `data` executes *data requests*, which read or modify the memory.
 //! - `wait` sleeps until a word of memory meets a condition.
 //! - `settle` makes sure that requests on which a client has given up can't take effect later.
-//! - `pause` rejects writes for which a job's snapshot has no memory.
+//! - `first_allocation` keeps the cluster's first allocation from erasing plain data.
+//! - `pause` makes writes wait for a snapshot that has no memory for them, or ends the cluster.
 //! - `pager` serves the pagers, which cache mapped memory on other machines.
 //! - `control` executes all other requests.
 //! - `deferred_write` and `pipelined_write` speed up small and large writes to replicated memory.
@@ -43,6 +44,7 @@ use pipelined_write::PipelinedWrites;
 mod control;
 mod data;
 mod deferred_write;
+mod first_allocation;
 mod handshake;
 mod pager;
 mod pause;
@@ -181,6 +183,11 @@ impl ServedConnection {
         // until they have finished.
         self.collect_replies();
         self.context.counters.add(&mut self.counters);
+        if self.role == Role::Node {
+            let is_closed_by_peer = matches!(end, ConnectionEnd::Peer);
+            let pause = &self.context.final_pause;
+            pause.connection_ended(self.guard.id, is_closed_by_peer);
+        }
         match end {
             ConnectionEnd::Peer => {
                 self.report(&io::ErrorKind::UnexpectedEof.into());

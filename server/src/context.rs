@@ -24,10 +24,11 @@ use parking_lot::{Condvar, Mutex};
 use crate::connections::{ConnectionGuard, Connections};
 use crate::counters::LiveCounters;
 use crate::cut_participant::CutParticipant;
+use crate::cut_participant::final_pause::FinalPause;
 use crate::error::{StartError, size_advice};
 use crate::launch;
 use crate::memory::{DataError, Memory, RequestError};
-use crate::metadata::{Metadata, MetadataContext, OpenLog};
+use crate::metadata::{CLUSTER_IS_ENDING, Metadata, MetadataContext, OpenLog};
 use crate::move_state::MoveState;
 use crate::oplog::OpLog;
 use crate::options::{OnInvited, ServerOptions};
@@ -53,6 +54,7 @@ pub(crate) struct ServerContext {
     pub(crate) segment: Arc<Segment>,
     pub(crate) memory: Memory,
     pub(crate) cuts: Arc<CutParticipant>,
+    pub(crate) final_pause: FinalPause,
     /// The [`size_advice`] for a cut that runs out of memory.
     pub(crate) size_advice: &'static str,
     pub(crate) restores: Restores,
@@ -65,6 +67,9 @@ pub(crate) struct ServerContext {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) connections: Arc<Connections>,
     pub(crate) metadata: Metadata,
+    /// Held while a connection checks the cluster's first allocation, which includes waiting for
+    /// the other servers. It guards no data, and their replies don't need it.
+    pub(crate) first_allocation: Mutex<()>,
     pub(crate) connector: PeerConnector,
     /// Replicates blocks between servers. `None` if the memory is unreplicated.
     pub(crate) replicas: Option<Arc<Replicas>>,
@@ -197,7 +202,13 @@ impl ServerContext {
             accepts_loss: mapping.accepts_loss,
         };
         let pager = if replicas.is_none() {
-            let pager = Pager::start(&segment, rules, mapping.users.clone(), &options.listeners);
+            // Without a secret, other users get in through none of our sockets.
+            let users = if tls.is_some() {
+                mapping.users.clone()
+            } else {
+                Vec::new()
+            };
+            let pager = Pager::start(&segment, rules, users, &options.listeners);
             Some(Arc::new(pager.map_err(StartError::Pager)?))
         } else {
             None
@@ -234,13 +245,21 @@ impl ServerContext {
             .as_ref()
             .map_or_else(Arc::default, |replicas| Arc::clone(&replicas.waiters));
         let log = metadata.log_control();
+        let final_pause = FinalPause::new(
+            Arc::clone(&segment),
+            pager.clone(),
+            Arc::clone(&connections),
+            metadata.log_control(),
+        );
         Ok(ServerContext {
             id,
             is_removed,
             metadata,
+            first_allocation: Mutex::default(),
             connector,
             memory: Memory::new(Arc::clone(&segment), space, id),
             size_advice: size_advice(config),
+            final_pause,
             cuts: CutParticipant::new(
                 Arc::clone(&segment),
                 replicas.clone(),
@@ -456,6 +475,9 @@ impl ServerContext {
         else {
             return Ok(());
         };
+        if self.segment.is_in_final_pause() && request.modifies() {
+            return Err(DataError::NotExecuted(reject_final_write(header)));
+        }
         let fences = &self.metadata.fences;
         if let Some(generation) = generation {
             fences
@@ -598,6 +620,18 @@ impl ServerContext {
             error => error.to_string(),
         }
     }
+}
+
+/// Rejects a write during a final pause. After PAUSED, a client resends it with a new retry ID,
+/// which must not happen if another replica might have executed it.
+#[cold]
+fn reject_final_write(request: &Header) -> RequestError {
+    let status = if request.flags & flags::REPEATED == 0 {
+        Status::Paused
+    } else {
+        Status::Unavailable
+    };
+    RequestError::new(status, CLUSTER_IS_ENDING)
 }
 
 /// Connections reserved for snapshot processes: one each for coordinating the snapshot, copying

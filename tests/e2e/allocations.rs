@@ -3,6 +3,9 @@
 /// Child allocations stay with their parent through races, snapshots and lost memory.
 mod children;
 
+/// The first allocation doesn't erase data that was written by plain address.
+mod first;
+
 /// Calls through a name stay in its allocation.
 mod handles;
 

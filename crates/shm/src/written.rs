@@ -1,5 +1,5 @@
 //! Tells whether a block holds data that a program could miss if the segment were discarded. We
-//! check this before removing a server from the cluster.
+//! check this before removing a server from the cluster, and before the first allocation.
 //!
 //! Freeing an allocation leaves its bytes in place, but sets the *freed* flag on its blocks. The
 //! flag is cleared by the block's next write (module `change`), or when a remote pager gets write
@@ -62,12 +62,14 @@ impl Segment {
         if flags & (FLAG_FREED | FLAG_EXCLUSIVE) != 0 {
             return flags & FLAG_FREED == 0;
         }
-        if entry.change_epoch.load(Relaxed) == 0 {
-            return false;
-        }
+        entry.change_epoch.load(Relaxed) != 0 && !self.is_zero(block)
+    }
+
+    /// Whether the block is readable, and contains only zeros.
+    pub fn is_zero(&self, block: u64) -> bool {
         let span = self
             .span(block * BLOCK_BYTES as u64, BLOCK_BYTES as u64)
             .expect("a block of the segment");
-        !matches!(self.compare(span, &[0; BLOCK_BYTES]), Ok(None))
+        matches!(self.compare(span, &[0; BLOCK_BYTES]), Ok(None))
     }
 }

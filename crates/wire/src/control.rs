@@ -9,24 +9,28 @@
 //! | report on a process | [`ServerStatus`], [`SnapshotterStatus`] |
 //! | take a snapshot | [`SnapshotCreate`], [`CutPrepare`] |
 //! | restore a snapshot | [`RestoreBegin`] |
+//! | check the first allocation | [`PlainData`] |
 //! | wait at a server | [`Wait`], [`AwaitApplied`] |
 
 mod cut;
 mod handshake;
 pub mod memory;
 pub(crate) mod mismatch;
+mod plain_data;
 mod restore;
 mod status;
 mod waits;
 
 pub use cut::{
     Baseline, CutEnd, CutPrepare, CutPrepared, CutProtect, CutRelease, CutReleased, CutSwitch,
-    CutSync, CutSynced, FileSpan, Occasion, SnapshotCheck, SnapshotCollect, SnapshotCollected,
-    SnapshotCreate, SnapshotCreated, SnapshotPoison, SnapshotProgress,
+    CutSync, CutSynced, FileSpan, Occasion, PauseWrites, SnapshotCheck, SnapshotCollect,
+    SnapshotCollected, SnapshotCreate, SnapshotCreated, SnapshotPoison, SnapshotProgress,
+    WritesPaused,
 };
 pub use handshake::{
     CLUSTER_ID_RANDOM_BITS, Hello, Identify, Introduction, SocketUsers, Welcome, features,
 };
+pub use plain_data::PlainData;
 pub use restore::{
     LoadRange, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, RestoreReserve, SnapshotLoad,
     SnapshotRead,

@@ -73,6 +73,10 @@ impl ServedConnection {
                 encode(&self.context.status())
             }
             Kind::Activity => encode(&self.context.activity(&decode(self.input.body(frame))?)),
+            Kind::PauseWrites => {
+                let request = self.read_control(frame, Role::Node)?;
+                encode(&self.context.final_pause.hold(id, &request)?)
+            }
             Kind::CutDrain => {
                 let request = self.read_control(frame, Role::Node)?;
                 self.check_servers()?;
@@ -138,7 +142,9 @@ impl ServedConnection {
                 let request: RestoreEnd = self.read_control(frame, Role::Admin)?;
                 restores.check(id, request.restore)?;
                 self.context.replace_lost_memory(OnLoss::Restored)?;
-                encode(&restores.end(id, &request)?)
+                restores.end(id, &request)?;
+                self.context.final_pause.end_if_saved();
+                encode(&())
             }
             Kind::RestoreAbort => {
                 encode(&restores.abort(id, &self.read_control(frame, Role::Admin)?)?)
@@ -222,6 +228,10 @@ impl ServedConnection {
                 }
                 encode(&())
             }
+            Kind::PlainData => {
+                let () = self.read_control(frame, Role::Node)?;
+                encode(&self.context.plain_data())
+            }
             Kind::RevocationTime => {
                 decode::<()>(self.input.body(frame))?;
                 encode(&(restores.revocation_time().as_millis() as u64))
@@ -285,6 +295,10 @@ impl ServedConnection {
                     ttl_ms,
                     origin,
                 };
+                return Ok(request);
+            }
+            Command::Allocate(_) => {
+                self.context.check_first_allocation()?;
                 return Ok(request);
             }
             Command::OpenSessionFrom { .. } => {

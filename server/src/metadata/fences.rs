@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use mcomp_meta::MemoryEffect;
@@ -55,6 +55,9 @@ pub(crate) struct FenceTable {
     /// Index of the last log entry that the table reflects. Stored after changing the table and
     /// loaded before reading it, with `SeqCst` for the same reason as `ranges`.
     known: AtomicU64,
+    /// Whether `table` has ever had an allocation. Stored (`SeqCst`) before that allocation's
+    /// memory is zeroed or written.
+    has_had_allocation: AtomicBool,
     /// Leaf lock.
     progress: Mutex<AppliedProgress>,
     /// Signalled when `progress` changes.
@@ -135,6 +138,12 @@ impl FenceTable {
     #[inline]
     pub(crate) fn has_applied(&self, number: u64) -> bool {
         number <= self.serial()
+    }
+
+    /// Whether the entries that we have applied since the server started include an allocation,
+    /// even one that was restored or has been freed.
+    pub(crate) fn has_had_allocation(&self) -> bool {
+        self.has_had_allocation.load(Ordering::SeqCst)
     }
 
     /// Returns the highest generation or token number that the table reflects. Any later check sees
@@ -308,6 +317,9 @@ impl FenceTable {
             let mut table = self.table.write();
             for effect in effects {
                 table.apply(effect);
+                if matches!(effect, MemoryEffect::Begin(_)) && !self.has_had_allocation() {
+                    self.has_had_allocation.store(true, Ordering::SeqCst);
+                }
             }
             self.ranges.store(table.ranges.len(), Ordering::SeqCst);
         }

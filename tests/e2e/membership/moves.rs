@@ -161,6 +161,7 @@ fn a_moved_server_is_removed_and_returns_without_old_bytes() {
 #[test]
 fn an_invitation_changes_nothing_at_the_server() {
     let cluster = setup(1).start_servers();
+    cluster.allocate_and_free();
     let client = cluster.client();
     client.write_at(0, b"kept").expect("a write");
     let mut list = client.admin().members().expect("a leader");

@@ -154,6 +154,7 @@ fn one_right_address_is_enough() {
 fn running_programs_use_an_added_server() {
     let setup = || Setup::new(1, "64KiB");
     let mut cluster = setup().start();
+    cluster.ok(&["alloc", "8"]);
     let old = cluster.dir.path().join("old.cfg");
     fs::copy(cluster.config_path(), &old).expect("a copy");
     let clients = [(); 6].map(|()| cluster.client());

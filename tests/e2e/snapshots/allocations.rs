@@ -128,6 +128,7 @@ fn allocations_are_restored_on_other_servers_if_they_fit() {
 
     cluster.reset(Setup::new(2, "64KiB"));
     cluster.start_all_servers();
+    cluster.allocate_and_free();
     cluster.ok(&["fill", "0", "100", "7"]);
     alloc(&cluster, &["10", "--name", "untouched"]);
     let here = listed(&cluster);

@@ -382,6 +382,7 @@ fn the_hold_of_replicas_loses_no_name() {
 #[test]
 fn an_allocation_during_the_hold_has_no_bytes_of_an_earlier_owner() {
     let mut cluster = setup(2, 1).start_servers();
+    cluster.allocate_and_free();
     let network = cluster.start_snapshotters_behind_network();
     let session = session(&cluster);
     session
@@ -503,6 +504,7 @@ fn timed_memory_that_a_late_server_has_not_zeroed_is_never_saved() {
         .with("[snapshot]\nhold_max = \"10s\"\n[client]\ntimeout = \"8s\"")
         .breakable()
         .start();
+    cluster.allocate_and_free();
     let session = session(&cluster);
     session
         .cluster()
@@ -529,6 +531,7 @@ fn timed_memory_that_a_late_server_has_not_zeroed_is_never_saved() {
 fn a_dead_replica_loses_no_name() {
     let mut cluster = setup(3, 3).start();
     cluster.wait_until_serving();
+    cluster.allocate_and_free();
     let session = session(&cluster);
     session
         .cluster()

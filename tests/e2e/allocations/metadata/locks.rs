@@ -215,6 +215,7 @@ fn an_interrupted_waiter_leaves_the_queue() {
 #[test]
 fn a_command_writes_with_the_fence_of_its_lock() {
     let cluster = cluster();
+    cluster.allocate_and_free();
     let script = r#""$MCOMP" write 100 inside; echo "$MCOMP_FENCE""#;
     let output = lock_command(&cluster, &["door"], script)
         .output()

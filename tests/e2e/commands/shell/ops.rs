@@ -93,6 +93,7 @@ fn every_operation_returns_its_documented_fields() {
 #[test]
 fn help_lists_the_fields_of_every_reply() {
     let cluster = setup().start();
+    cluster.allocate_and_free();
     let mut shell = Shell::start(&cluster);
     let help = shell.ok(json!({"op": "help"}));
     for operation in help["ops"].as_array().expect("a list") {

@@ -21,6 +21,7 @@ fn start(k: &str) -> Cluster {
         .without_disk()
         .start_servers();
     cluster.wait_until_serving();
+    cluster.allocate_and_free();
     cluster
 }
 

@@ -284,6 +284,7 @@ fn timed_an_allocation_that_ends_before_its_zeroing_shows_no_bytes() {
     let (home, current, late, elsewhere) = (0, 1, 2, 3);
     let mut cluster = Setup::new(5, K).replicated(3).breakable().start_servers();
     cluster.wait_until_serving();
+    cluster.allocate_and_free();
     cluster
         .client()
         .write_at(0, b"previous owner")

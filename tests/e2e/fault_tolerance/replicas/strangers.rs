@@ -14,6 +14,7 @@ use crate::harness::{Cluster, Process, mcomp, private_mounts, wait_until, with_p
 /// one that has connections to all servers, and others that have none yet.
 fn lose_server_0(cluster: &mut Cluster) -> Vec<Client> {
     cluster.wait_until_serving();
+    cluster.allocate_and_free();
     let clients: Vec<Client> = (0..4).map(|_| cluster.remote_client()).collect();
     for client in &clients {
         client.admin().renew_servers().expect("three of three");

@@ -117,6 +117,7 @@ fn pooled_connections_survive_key_updates() {
     in_private_network(&[(LIMIT, RECORDS_PER_KEY)], || {
         let mut capture = Capture::start();
         let cluster = setup(1, "4MiB").start_servers();
+        cluster.allocate_and_free();
         let client = cluster.remote_client();
         let session = client.session_with_ttl(TIMEOUT).expect("a session");
         check(&cluster, &mut capture, 2, || {
@@ -141,6 +142,7 @@ fn replicas_survive_key_updates() {
         // A breakable network keeps the servers off their Unix sockets.
         let cluster = setup(3, "2MiB").replicated(3).breakable().start_servers();
         cluster.wait_until_serving();
+        cluster.allocate_and_free();
         let client = cluster.remote_client();
         let session = client.session_with_ttl(TIMEOUT).expect("a session");
         // The client connects to three servers. The network splits each of the connections between

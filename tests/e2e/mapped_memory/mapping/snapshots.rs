@@ -381,6 +381,7 @@ fn lost_blocks_are_saved_as_poisoned_and_restored_as_lost() {
 
     let other_layout = Setup::new(1, "2MiB").start_servers();
     other_layout.wait_until_serving();
+    other_layout.allocate_and_free();
     for cluster in [cluster, &other_layout] {
         let text = said(cluster, 0, &["restore", "--foreign", file]);
         assert!(

@@ -1,4 +1,5 @@
 """A run that is still going after its job was restarted never replaces the newer run's results.
+But its own results count if the newer run has only looked.
 
 A run loses its lock on the folder together with its controller's machine. We delete the lock file
 instead, which leaves the controller free to save too.
@@ -6,6 +7,7 @@ instead, which leaves the controller free to save too.
 
 import contextlib
 import os
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -143,12 +145,84 @@ def test_an_older_runs_checkpoints_do_not_make_the_new_runs_late_save_stale(tmp_
     assert resumed_step(tmp_path) == 100
 
 
-def test_an_older_runs_periodic_snapshots_stop(tmp_path):
+def test_an_older_runs_periodic_snapshots_stop_once_the_newer_run_has_saved(tmp_path):
     with without_lock(tmp_path, every=0.1, keep=1000) as old:
         finish_at(100, resume=tmp_path)
-        while "has taken over" not in (line := old.process.stderr.readline()):
+        while "cannot save a snapshot" not in (line := old.process.stderr.readline()):
             assert line
-        assert "cannot save a snapshot" in line
+        assert "has taken over" in line
+
+
+def test_after_a_look_a_jobs_snapshots_count_and_replace_only_each_other(tmp_path):
+    with without_lock(tmp_path) as job:
+        job.do("step[0] = 1; mcomp.snapshot(keep=1)")
+        for step in 2, 3, 4:
+            assert resumed_step(tmp_path) == step - 1
+            assert "superseded" in job.do(f"step[0] = {step}; mcomp.snapshot(keep=1)")
+        assert saved_steps(tmp_path) == [1, 4]
+        job.do("step[0] = 5")
+        job.finish()
+    assert resumed_step(tmp_path) == 5
+
+
+def test_after_a_look_a_jobs_periodic_snapshots_go_on(tmp_path):
+    with without_lock(tmp_path, every=0.1, keep=1000) as job:
+        job.do("step[0] = 1; mcomp.snapshot()")
+        assert resumed_step(tmp_path) == 1
+        job.do("step[0] = 2; mcomp.put('marker', 0)")
+        wait_until(lambda: any("marker" in mcomp.open_snapshot(p) for p in tmp_path.glob("*.mcs")))
+        assert resumed_step(tmp_path) == 2
+
+
+@pytest.mark.parametrize("is_overtaken", [False, True])
+def test_a_look_at_an_incremental_snapshot_saves_nothing(tmp_path, is_overtaken):
+    checkpoint = "step[0] += 1; mcomp.snapshot(keep=1, incremental=True)"
+    with without_lock(tmp_path) as job:
+        job.do(checkpoint)
+        job.do(checkpoint)
+        with mcomp.scratch(1, "4MiB", resume=tmp_path, every=0.1) as look:
+            assert "-incr-" in look.resumed
+            if is_overtaken:
+                job.do(checkpoint)
+            name = look.name
+        assert not list(tmp_path.glob(f"{name}*"))
+        job.do("step[0] = 7")
+        job.finish()
+    assert resumed_step(tmp_path) == 7
+
+
+def test_a_look_before_the_jobs_first_snapshot_undoes_nothing(tmp_path):
+    with without_lock(tmp_path) as job:
+        with mcomp.scratch(1, "4MiB", resume=tmp_path):
+            assert mcomp.ls() == []
+        job.do("step[0] = 7")
+        job.finish()
+    assert resumed_step(tmp_path) == 7
+
+
+def test_a_resume_does_not_choose_between_two_superseded_runs(tmp_path):
+    finish_at(1, resume=tmp_path)
+    with without_lock(tmp_path) as first, without_lock(tmp_path) as second:
+        assert resumed_step(tmp_path) == 1
+        for step, job in enumerate([first, second], 2):
+            job.do(f"step[0] = {step}")
+            job.finish()
+    with pytest.raises(ValueError, match="name the file to resume from") as refused:
+        resumed_step(tmp_path)
+    files = re.findall(r"\S+\.mcs", str(refused.value))
+    assert [mcomp.open_snapshot(path)["step"][0] for path in files] == [3, 2]
+    assert resumed_step(files[1]) == 2
+    assert resumed_step(tmp_path) == 2
+
+
+def test_an_interruption_after_a_look_is_offered_as_newer(tmp_path, caplog):
+    with without_lock(tmp_path) as job:
+        job.do("step[0] = 1; mcomp.snapshot()")
+        assert resumed_step(tmp_path) == 1
+        job.do("step[0] = 2; mcomp.snapshot(); step[0] = 3")
+        job.kill_controller()
+    assert resumed_step(tmp_path) == 2
+    assert "a newer state" in caplog.text
 
 
 def test_a_checkpoint_that_is_under_way_during_the_takeover_is_superseded(tmp_path):

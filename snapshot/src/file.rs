@@ -96,7 +96,8 @@ pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
 pub(crate) use job_folder::{
-    ancestors_after_resume, choose_for_resume, last_saver, newest_stale, timing_of,
+    ancestors_after_resume, choose_for_resume, is_stale, last_saver, newest_stale, substitute_for,
+    timing_of,
 };
 pub use key::SNAPSHOT_KEY_NAME;
 pub(crate) use key::SnapshotKey;

@@ -35,7 +35,7 @@ use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
     SnapshotFile, SnapshotKey, Timing, Unsigned, ancestors_after_resume, choose_for_resume,
-    io_error, last_saver, newest_stale,
+    io_error, is_stale, last_saver, newest_stale,
 };
 use crate::restore::reserve::addresses_of;
 use crate::restore::{Installation, Restore, RestoreOptions};
@@ -510,7 +510,7 @@ fn choose(folder: &Path) -> Result<Option<(PathBuf, PassedOver)>, SnapshotError>
     if let Some(newest) = oldest_first.last()
         && let Some(meta) = &newest.meta
         && meta.is_mid_step()
-        && meta.timing != Timing::Superseded
+        && (meta.timing != Timing::Superseded || !is_stale(meta, &oldest_first))
         && choice.is_none_or(|(_, chosen)| meta.number > chosen.number)
     {
         passed_over.mid_step = Some(newest.path.clone());

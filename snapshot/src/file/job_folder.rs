@@ -16,6 +16,15 @@
 //!
 //! An old run that keeps saving must not make the new run's late file stale. So the recorded run
 //! skips [`timing_of`], and [`is_stale`] ignores superseded files.
+//!
+//! The run that has taken the folder might only look at a healthy job, where locks don't reach
+//! other machines. So a superseded file is stale only if it would undo something, and a look saves
+//! nothing ([`substitute_for`]):
+//!
+//! ```text
+//! job      A ── B ── c ── d    c and d are superseded. They descend from B, so d is chosen.
+//! visitor       └─── (E)       If the visitor saves E, then E is chosen, and c and d are stale.
+//! ```
 
 #[cfg(test)]
 mod histories;
@@ -36,7 +45,7 @@ use super::folder::{VerifyFn, remove_children_first};
 use super::retention::{History, unreplaced};
 use super::{
     Chain, FileError, FileKeys, FileSummary, Folder, Meta, PruneScope, Pruned, Retention,
-    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey, Timing,
+    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey, SnapshotKind, Timing,
 };
 
 /// The file that holds the cluster name of the run that has taken the folder, and a newline.
@@ -57,6 +66,11 @@ pub(crate) enum UncertainChoice {
          the folder, or name the file to resume from"
     )]
     Tied(String, String),
+    #[error(
+        "{0} and {1} come from runs that went on at the same time, so each might have results that \
+         the other lacks: name the file to resume from"
+    )]
+    Diverged(String, String),
 }
 
 /// Chooses the snapshot to resume from, which is the newest one that is neither mid-step nor
@@ -64,34 +78,97 @@ pub(crate) enum UncertainChoice {
 pub(crate) fn choose_for_resume(
     oldest_first: &[SnapshotEntry],
 ) -> Result<Option<(&Path, &Meta)>, UncertainChoice> {
-    let mut candidates = Vec::new();
     for entry in oldest_first {
-        let Some(meta) = &entry.meta else {
-            if is_alias(entry, oldest_first) {
-                continue;
-            }
+        if entry.meta.is_none() && !is_alias(entry, oldest_first) {
             return Err(UncertainChoice::Unreadable(
                 match Chain::open(&entry.path) {
                     Err(error) => error.to_string(),
                     Ok(_) => format!("{} could not be read", entry.name),
                 },
             ));
-        };
-        candidates.push((entry.path.as_path(), meta));
+        }
     }
-    candidates.retain(|(_, meta)| !meta.is_mid_step() && !is_stale(meta, oldest_first));
-    let Some(&(path, chosen)) = candidates.last() else {
-        return Ok(None);
+    let name = |path: &Path| path.display().to_string();
+    let Candidates {
+        regular,
+        superseded,
+    } = Candidates::of(oldest_first);
+    if let Some(&(path, newest)) = regular.last() {
+        // Numbers repeat if two jobs saved at the same time, or if files were copied between
+        // folders.
+        let is_tied = |meta: &Meta| meta.number == newest.number && meta.cut != newest.cut;
+        if let Some((other, _)) = regular.iter().find(|(_, meta)| is_tied(meta)) {
+            return Err(UncertainChoice::Tied(name(path), name(other)));
+        }
+    }
+    let Some(&(path, chosen)) = superseded.last() else {
+        return Ok(regular.last().copied());
     };
-    // Numbers repeat if two jobs saved at the same time, or if files were copied between folders.
-    let is_tied = |meta: &Meta| meta.number == chosen.number && meta.cut != chosen.cut;
-    if let Some((other, _)) = candidates.iter().find(|(_, meta)| is_tied(meta)) {
-        return Err(UncertainChoice::Tied(
-            path.display().to_string(),
-            other.display().to_string(),
-        ));
+    let mut clusters = HashSet::from([chosen.cluster_id]);
+    for (other, meta) in superseded.into_iter().rev() {
+        let is_newest_of_cluster = clusters.insert(meta.cluster_id);
+        if is_newest_of_cluster && !descends(chosen, meta, oldest_first) {
+            return Err(UncertainChoice::Diverged(name(path), name(other)));
+        }
     }
     Ok(Some((path, chosen)))
+}
+
+/// A folder's snapshots that are neither mid-step nor stale, oldest first.
+#[derive(Default)]
+struct Candidates<'a> {
+    regular: Vec<(&'a Path, &'a Meta)>,
+    /// A resume prefers these, because they continue the newest regular one.
+    superseded: Vec<(&'a Path, &'a Meta)>,
+}
+
+impl<'a> Candidates<'a> {
+    fn of(oldest_first: &'a [SnapshotEntry]) -> Self {
+        let mut candidates = Candidates::default();
+        for entry in oldest_first {
+            let Some(meta) = &entry.meta else { continue };
+            if meta.is_mid_step() || is_stale(meta, oldest_first) {
+                continue;
+            }
+            if meta.timing == Timing::Superseded {
+                candidates.superseded.push((&entry.path, meta));
+            } else {
+                candidates.regular.push((&entry.path, meta));
+            }
+        }
+        candidates
+    }
+}
+
+/// Returns the snapshot that makes it unnecessary to save the run of `cluster`, which has changed
+/// nothing since it loaded the snapshot at `loaded`. That is the same snapshot, or a descendant of
+/// it that another run has saved meanwhile. A new file would make that run's results stale.
+///
+/// A job that `has_finished` must leave a file that can be copied on its own. We waive that unless
+/// the earlier run has saved for its exit, because it might still be going.
+pub(crate) fn substitute_for<'a>(
+    cluster: &str,
+    loaded: &Position,
+    has_finished: bool,
+    oldest_first: &'a [SnapshotEntry],
+) -> Option<&'a Path> {
+    let Candidates {
+        regular,
+        superseded,
+    } = Candidates::of(oldest_first);
+    let includes_loaded = |meta: &Meta| {
+        let mut ancestors = meta.lineage.ancestors.iter();
+        meta.position().includes(loaded) || ancestors.any(|old| old.includes(loaded))
+    };
+    let mut newest_first = superseded.iter().rev().chain(regular.last());
+    let (path, meta) = newest_first.find(|(_, meta)| includes_loaded(meta))?;
+    let is_for_exit = |kind| matches!(kind, SnapshotKind::Interrupted | SnapshotKind::MidStep);
+    let last_of_run = metas_of(oldest_first).rfind(|last| last.cluster_id == meta.cluster_id)?;
+    let needs_copy = has_finished
+        && meta.position() == *loaded
+        && !meta.is_full()
+        && is_for_exit(last_of_run.kind);
+    (meta.cluster != cluster && !needs_copy).then_some(path)
 }
 
 /// Returns the timing of the snapshot that the cluster with this ID is about to add to a folder, as
@@ -125,16 +202,54 @@ pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotE
     }
 }
 
-/// Whether `meta` is a late snapshot, and another run has saved without having resumed from it.
-fn is_stale(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
-    if meta.timing != Timing::Late {
-        return meta.timing == Timing::Superseded;
+/// Whether another run has saved work that a resume from `meta` would undo.
+pub(crate) fn is_stale(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
+    match meta.timing {
+        Timing::InTime => false,
+        Timing::Late => is_overtaken(meta, folder),
+        Timing::Superseded => {
+            newest_regular_work(folder).is_some_and(|work| !descends(meta, work, folder))
+        }
     }
+}
+
+/// Whether another run has saved since the `late` snapshot began, without having resumed from it.
+fn is_overtaken(late: &Meta, folder: &[SnapshotEntry]) -> bool {
     let mut of_other_runs =
-        unsuperseded(folder).filter(|other| other.cluster_id != meta.cluster_id);
-    let has_successor = has_descendant(meta, unsuperseded(folder));
+        unsuperseded(folder).filter(|other| other.cluster_id != late.cluster_id);
+    let has_successor = has_descendant(late, unsuperseded(folder));
     of_other_runs
-        .any(|other| other.number == meta.number || (other.number > meta.number && !has_successor))
+        .any(|other| other.number == late.number || (other.number > late.number && !has_successor))
+}
+
+/// Returns the snapshot that a resume would choose if there were no superseded ones. We skip those
+/// of runs that began empty and stayed so, as a look does before the job's first snapshot.
+fn newest_regular_work(oldest_first: &[SnapshotEntry]) -> Option<&Meta> {
+    for entry in oldest_first.iter().rev() {
+        let Some(meta) = &entry.meta else { continue };
+        let is_empty = entry.allocations == Some(0) && !entry.has_memory;
+        let is_blank = is_empty && meta.lineage.ancestors.is_empty();
+        let is_regular = meta.timing != Timing::Superseded && !is_stale(meta, oldest_first);
+        if is_regular && !meta.is_mid_step() && !is_blank {
+            return Some(meta);
+        }
+    }
+    None
+}
+
+/// Like [`Meta::descends_from`], but also follows descent through the folder's snapshots, because a
+/// header has room for only a few ancestors.
+fn descends(new: &Meta, old: &Meta, oldest_first: &[SnapshotEntry]) -> bool {
+    let mut ancestor = new;
+    for meta in metas_of(oldest_first).rev() {
+        if ancestor.descends_from(old) {
+            return true;
+        }
+        if ancestor.descends_from(meta) {
+            ancestor = meta;
+        }
+    }
+    ancestor.descends_from(old)
 }
 
 fn has_descendant<'a>(meta: &Meta, mut others: impl Iterator<Item = &'a Meta>) -> bool {
@@ -204,7 +319,8 @@ pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -
 /// prunes on that cluster's behalf, in case it was killed before it could. It differs from the
 /// cluster that wrote `resumed` if later runs have saved only mid-step snapshots.
 ///
-/// Returns `None` if that cluster's last file is stale, because it then replaces nothing.
+/// Returns `None` if that cluster's last file is stale, because it then replaces nothing. So we do
+/// if it is superseded, because that cluster is probably still running, and prunes by itself.
 pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> Option<u64> {
     let mut metas = oldest_first.iter().filter_map(SnapshotEntry::complete_meta);
     let newest = metas.rfind(|meta| meta.work.branch == resumed.work.branch);

@@ -1,7 +1,8 @@
 //! Random histories of jobs in one folder. They resume from its choice or from a named file, or
 //! start empty. They take snapshots of all kinds, and the user deletes, renames and damages files.
 //! Some jobs are killed between their last save and its pruning. Others lose their controller, and
-//! their nodes save at any later time, even during another run's save.
+//! their nodes save at any later time, even during another run's save. Still others survive the
+//! start of later runs, as where locks don't cross machines, and some of those runs only look.
 //!
 //! The kinds, the choice, the ancestors and the retention are the product code, and files are
 //! entries in a list. The oracle knows each snapshot's true predecessor.
@@ -38,6 +39,12 @@ enum Mutant {
     LateSaveForgetsStart,
     LateSavePrunes,
     ResumePrunesForStale,
+    RecordIsIgnored,
+    StaleSavePrunes,
+    SupersededSaveNeverPrunes,
+    SupersededSavePrunesAll,
+    LookSavesIfOvertaken,
+    BlankLooksLikeWork,
 }
 
 /// What the oracle knows about a snapshot.
@@ -51,8 +58,9 @@ struct Truth {
     is_damaged: bool,
     is_renamed: bool,
     run: u64,
-    /// For a late save, whether it had seen that another run has saved since its own run last did.
-    is_superseded: Option<bool>,
+    timing: Timing,
+    /// Whether it comes from a look at an empty folder.
+    is_blank: bool,
     /// For a late save, the number of snapshots that had been published when it began.
     began_at: usize,
 }
@@ -68,12 +76,13 @@ struct Job {
     newest_at_start: Option<Uuid>,
     /// The folder's newest snapshot at the job's start, or the job's own last one.
     newest_known: Option<usize>,
+    is_periodic: bool,
+    is_blank: bool,
 }
 
 /// A job that has lost its controller.
 struct Orphan {
     job: Job,
-    is_periodic: bool,
     true_kind: SnapshotKind,
 }
 
@@ -83,7 +92,15 @@ struct LateSave {
     kind: SnapshotKind,
     timing: Timing,
     began_at: usize,
-    is_superseded: bool,
+    true_timing: Timing,
+}
+
+/// What a resume from the folder does.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    Load(Option<usize>),
+    /// It refuses, and the user then names this file.
+    Diverged(usize),
 }
 
 struct World {
@@ -92,11 +109,17 @@ struct World {
     keep: usize,
     /// Whether jobs always resume from the folder's choice, and the user touches nothing.
     is_tidy: bool,
+    /// Whether a run can start while an earlier one is going on.
+    lacks_locks: bool,
+    /// The run that `.mcomp.run` names.
+    record: Option<u64>,
     /// All snapshots that were ever taken. The index is a snapshot's number, except that a late
     /// file shares its number with one that was saved at the same time.
     truths: Vec<Truth>,
     folder: BTreeMap<usize, SnapshotEntry>,
     orphans: Vec<Orphan>,
+    /// The jobs that go on although later ones have started.
+    survivors: Vec<Job>,
 }
 
 // The error only names the guarantee that is broken.
@@ -120,25 +143,46 @@ impl World {
         self.folder.values().cloned().collect()
     }
 
-    /// Whether the manual says that a resume passes over this late file.
+    /// Whether the manual says that a resume passes over this late or superseded file.
     fn is_stale(&self, number: usize) -> bool {
-        let late = &self.truths[number];
-        let Some(is_superseded) = late.is_superseded else {
+        let truth = &self.truths[number];
+        if truth.timing == Timing::Superseded {
+            let mut regular = self.candidates(false);
+            let work = regular.find(|other| !self.truths[*other].is_blank);
+            return work.is_some_and(|work| !self.descends(number, work));
+        }
+        if truth.timing == Timing::InTime {
             return false;
-        };
-        let since = self.folder.range(late.began_at..).map(|(other, _)| *other);
-        let mut since = since.filter(|other| self.truths[*other].is_superseded != Some(true));
-        let has_successor = since
-            .clone()
-            .any(|other| self.lineage(Some(other)).skip(1).any(|old| old == number));
-        is_superseded
-            || since.any(|other| {
-                self.truths[other].run != late.run && (other < number || !has_successor)
-            })
+        }
+        let since = self.folder.range(truth.began_at..).map(|(other, _)| *other);
+        let mut since = since.filter(|other| !self.is_superseded(*other));
+        let has_successor = since.clone().any(|other| self.descends(other, number));
+        since.any(|other| self.truths[other].run != truth.run && (other < number || !has_successor))
+    }
+
+    fn is_superseded(&self, number: usize) -> bool {
+        self.truths[number].timing == Timing::Superseded
+    }
+
+    /// Returns the superseded files that a resume can choose, or the other ones, newest first.
+    fn candidates(&self, are_superseded: bool) -> impl Iterator<Item = usize> {
+        self.folder.keys().rev().copied().filter(move |number| {
+            self.is_superseded(*number) == are_superseded
+                && self.truths[*number].kind != SnapshotKind::MidStep
+                && !self.is_stale(*number)
+        })
+    }
+
+    fn descends(&self, new: usize, old: usize) -> bool {
+        self.lineage(Some(new)).skip(1).any(|other| other == old)
     }
 
     fn meta(&self, number: usize) -> &Meta {
         self.folder[&number].meta.as_ref().unwrap()
+    }
+
+    fn meta_mut(&mut self, number: usize) -> &mut Meta {
+        self.folder.get_mut(&number).unwrap().meta.as_mut().unwrap()
     }
 
     /// Returns `from` and all of its true ancestors.
@@ -150,20 +194,31 @@ impl World {
         !self.is_tidy && self.rng.u32(..one_in) == 0
     }
 
-    fn choice(&self) -> Verdict<Option<usize>> {
-        let entries = self.entries();
-        let chosen = choose_for_resume(&entries).map_err(|_| "resumes from the wrong file")?;
-        let chosen = chosen.map(|(_, meta)| number_of(meta));
-        let mut numbers = self.folder.keys().copied();
-        let newest = numbers.rfind(|number| {
-            self.truths[*number].kind != SnapshotKind::MidStep && !self.is_stale(*number)
-        });
-        ensure(chosen == newest, "resumes from the wrong file")?;
-        Ok(chosen)
+    fn choice(&self) -> Verdict<Choice> {
+        let superseded = Vec::from_iter(self.candidates(true));
+        let expected = match superseded.split_first() {
+            None => Choice::Load(self.candidates(false).next()),
+            Some((&newest, older)) if older.iter().all(|old| self.descends(newest, *old)) => {
+                Choice::Load(Some(newest))
+            }
+            Some((&newest, _)) => Choice::Diverged(newest),
+        };
+        let is_right = match choose_for_resume(&self.entries()) {
+            Ok(chosen) => expected == Choice::Load(chosen.map(|(_, meta)| number_of(meta))),
+            Err(_) => matches!(expected, Choice::Diverged(_)),
+        };
+        ensure(is_right, "resumes from the wrong file")?;
+        Ok(expected)
     }
 
-    fn start(&mut self, id: u64) -> Verdict<Job> {
-        let choice = self.choice()?;
+    /// Starts a run. A look always passes the folder to `resume`.
+    fn start(&mut self, id: u64, is_look: bool) -> Verdict<Job> {
+        let before = self.choice()?;
+        let (choice, named) = match before {
+            Choice::Load(choice) => (choice, None),
+            Choice::Diverged(number) => (Some(number), Some(number)),
+        };
+        self.record = Some(id);
         let newest_known = self.folder.keys().next_back().copied();
         let mut job = Job {
             newest_at_start: newest_known.map(|number| self.meta(number).cut),
@@ -171,8 +226,11 @@ impl World {
             meta: full(1, 8),
             branch: id,
             last: choice,
-            named: None,
+            named,
+            is_periodic: self.rng.u32(..3) == 0,
+            is_blank: is_look && choice.is_none(),
         };
+        job.meta.cluster = format!("run-{id}");
         job.meta.cluster_id = id;
         job.meta.work = Work {
             branch: id,
@@ -181,11 +239,13 @@ impl World {
         for server in &mut job.meta.servers {
             server.segment = Uuid::from_u128(id.into());
         }
-        if self.is_untidy(6) {
+        if !is_look && self.is_untidy(6) {
             job.named = self.rng.choice(self.folder.keys().copied());
             job.last = job.named;
-        } else if self.is_untidy(6) {
+        } else if !is_look && self.is_untidy(6) {
+            job.named = None;
             job.last = None;
+            self.record = None;
         }
         let Some(number) = job.last else {
             if self.mutant == Some(Mutant::EmptyStartDescendsFromNewest) {
@@ -219,15 +279,15 @@ impl World {
             if let Some(saver) = saver {
                 self.prune(saver)?;
             }
-            ensure(self.choice()? == choice, "deletes saved work")?;
+            ensure(self.choice()? == before, "deletes saved work")?;
             self.check_size()?;
         }
         Ok(job)
     }
 
     fn run_job(&mut self, id: u64, takes_checkpoints: bool) -> Verdict {
-        let mut job = self.start(id)?;
-        let is_periodic = self.rng.u32(..3) == 0;
+        let mut job = self.start(id, false)?;
+        let is_periodic = job.is_periodic;
         for _ in 0..self.rng.u32(..3) {
             let kind = match self.rng.u32(..8) {
                 0 if takes_checkpoints => SnapshotKind::Checkpoint,
@@ -241,9 +301,10 @@ impl World {
             self.prune(id)?;
             self.check_size()?;
         }
-        let has_checkpoint = self
-            .lineage(job.last)
-            .any(|number| self.truths[number].kind.is_checkpoint());
+        if self.lacks_locks && self.rng.u32(..3) == 0 {
+            self.survivors.push(job);
+            return Ok(());
+        }
         let mut occasion = Occasion::Interrupted {
             is_preemptible: false,
             is_always_valid: is_periodic,
@@ -252,13 +313,11 @@ impl World {
             // The job has lost a machine.
             0 => return Ok(()),
             1 => SnapshotKind::Finished,
-            _ if has_checkpoint && !is_periodic => SnapshotKind::MidStep,
-            _ => SnapshotKind::Interrupted,
+            _ => self.kind_at_interruption(&job),
         };
         if expected != SnapshotKind::Finished && self.is_untidy(4) {
             self.orphans.push(Orphan {
                 job,
-                is_periodic,
                 true_kind: expected,
             });
             return Ok(());
@@ -277,6 +336,101 @@ impl World {
         }
         self.prune(id)?;
         self.check_size()
+    }
+
+    /// Resumes from the folder, and finishes without a change while the survivors go on.
+    fn look(&mut self, id: u64) -> Verdict {
+        if matches!(self.choice()?, Choice::Diverged(_)) {
+            return Ok(());
+        }
+        let mut job = self.start(id, true)?;
+        let loaded = job.last.map(|number| self.meta(number).position());
+        self.run_survivors()?;
+        let before = self.choice()?;
+        let is_overtaken = before != Choice::Load(job.last);
+        let is_saved = loaded.is_some_and(|loaded| {
+            substitute_for(&job.meta.cluster, &loaded, true, &self.entries()).is_some()
+        });
+        if !is_saved || (is_overtaken && self.mutant == Some(Mutant::LookSavesIfOvertaken)) {
+            self.save(&mut job, SnapshotKind::Finished, SnapshotKind::Finished);
+        }
+        let has_nothing_to_undo = before == Choice::Load(None);
+        ensure(
+            self.choice()? == before || has_nothing_to_undo,
+            "a look undoes work",
+        )
+    }
+
+    /// Lets some survivors save, by the rules of the master.
+    fn run_survivors(&mut self) -> Verdict {
+        for mut job in std::mem::take(&mut self.survivors) {
+            let kind = match self.rng.u32(..8) {
+                0 => SnapshotKind::Finished,
+                keep @ 1..=2 => SnapshotKind::Rotating(NonZeroU32::new(keep).unwrap()),
+                3..=5 if job.is_periodic => SnapshotKind::Scheduled,
+                6 => {
+                    let true_kind = self.kind_at_interruption(&job);
+                    self.orphans.push(Orphan { job, true_kind });
+                    continue;
+                }
+                _ => {
+                    self.survivors.push(job);
+                    continue;
+                }
+            };
+            self.save_as_survivor(&mut job, kind)?;
+            if kind != SnapshotKind::Finished {
+                self.survivors.push(job);
+            }
+        }
+        Ok(())
+    }
+
+    fn save_as_survivor(&mut self, job: &mut Job, kind: SnapshotKind) -> Verdict {
+        let id = job.meta.cluster_id;
+        let number = self.truths.len();
+        self.save(job, kind, kind);
+        if self.record.is_none_or(|run| run == id) {
+            return self.prune(id);
+        }
+        self.truths[number].timing = Timing::Superseded;
+        if self.mutant != Some(Mutant::RecordIsIgnored) {
+            self.meta_mut(number).timing = Timing::Superseded;
+        }
+        let choice = self.choice()?;
+        let prunes = match self.mutant {
+            Some(Mutant::StaleSavePrunes) => true,
+            Some(Mutant::SupersededSaveNeverPrunes) => false,
+            _ => !is_stale(self.meta(number), &self.entries()),
+        };
+        let is_own = |world: &World, other: usize| {
+            world.truths[other].run == id && world.is_superseded(other)
+        };
+        let mut others = Vec::from_iter(self.folder.keys().copied());
+        others.retain(|other| !is_own(self, *other));
+        if self.mutant == Some(Mutant::SupersededSavePrunesAll) {
+            self.meta_mut(number).timing = Timing::InTime;
+        }
+        if prunes {
+            self.prune(id)?;
+        }
+        self.meta_mut(number).timing = Timing::Superseded;
+        let has_others = others.iter().all(|other| self.folder.contains_key(other));
+        ensure(has_others && self.choice()? == choice, "deletes saved work")?;
+        let mut own = self.folder.keys().filter(|other| is_own(self, **other));
+        let has_garbage = self.is_tidy && own.any(|other| self.is_replaced(*other));
+        let is_chosen = choice == Choice::Load(Some(number));
+        ensure(!has_garbage || !is_chosen, "fills the disk")
+    }
+
+    fn kind_at_interruption(&self, job: &Job) -> SnapshotKind {
+        let mut lineage = self.lineage(job.last);
+        let has_checkpoint = lineage.any(|number| self.truths[number].kind.is_checkpoint());
+        if has_checkpoint && !job.is_periodic {
+            SnapshotKind::MidStep
+        } else {
+            SnapshotKind::Interrupted
+        }
     }
 
     /// Lets an orphan save before the job does, or at the same time, or not yet.
@@ -314,26 +468,33 @@ impl World {
             newest_at_start = None;
         }
         let occasion = Occasion::Orphaned {
-            is_always_valid: orphan.is_periodic,
+            is_always_valid: job.is_periodic,
             newest_at_start,
         };
+        let has_folder = self.record == Some(job.meta.cluster_id);
         let timing = match self.mutant {
             Some(Mutant::LateIsUnmarked) => Timing::InTime,
             Some(Mutant::LateSaveIgnoresFolder) => Timing::Late,
+            _ if has_folder => Timing::Late,
             _ => timing_of(occasion, job.meta.cluster_id, &self.entries()),
         };
         let newest = self.folder.keys().next_back().copied();
         // If the file that the run knew is gone, it can't tell an older file from a new one.
-        let is_superseded = match newest.cmp(&job.newest_known) {
-            Ordering::Less => timing == Timing::Superseded,
-            order => order == Ordering::Greater,
+        let is_ours = |number: &usize| self.truths[*number].run == job.meta.cluster_id;
+        let mut ours = self.folder.keys().copied().filter(is_ours);
+        let true_timing = match newest.cmp(&job.newest_known) {
+            _ if has_folder => Timing::Late,
+            _ if ours.any(|number| self.is_superseded(number)) => Timing::Superseded,
+            Ordering::Less if timing == Timing::Superseded => timing,
+            Ordering::Less | Ordering::Equal => Timing::Late,
+            Ordering::Greater => Timing::Superseded,
         };
         Some(LateSave {
             kind: SnapshotKind::of_job(occasion, job.meta.work),
             orphan,
             timing,
             began_at: self.truths.len(),
-            is_superseded,
+            true_timing,
         })
     }
 
@@ -341,10 +502,9 @@ impl World {
         let mut job = late.orphan.job;
         let number = self.truths.len();
         self.save(&mut job, late.kind, late.orphan.true_kind);
-        self.truths[number].is_superseded = Some(late.is_superseded);
+        self.truths[number].timing = late.true_timing;
         self.truths[number].began_at = late.began_at;
-        let entry = self.folder.get_mut(&number).unwrap();
-        let meta = entry.meta.as_mut().unwrap();
+        let meta = self.meta_mut(number);
         meta.timing = late.timing;
         meta.number = late.began_at as u64;
         if self.mutant == Some(Mutant::LateSavePrunes) {
@@ -381,17 +541,19 @@ impl World {
             is_damaged: self.is_untidy(12),
             is_renamed: false,
             run: job.meta.cluster_id,
-            is_superseded: None,
+            timing: Timing::InTime,
+            is_blank: job.is_blank,
             began_at: number,
         };
+        let has_data = !job.is_blank || self.mutant == Some(Mutant::BlankLooksLikeWork);
         let entry = SnapshotEntry {
             name: meta.name().to_string(),
             path: number.to_string().into(),
             meta: Some(meta),
             size_bytes: 1,
             state: SnapshotState::Complete,
-            allocations: Some(1),
-            has_memory: true,
+            allocations: Some(has_data.into()),
+            has_memory: has_data,
             poisoned_blocks: Some(truth.is_poisoned.into()),
         };
         self.truths.push(truth);
@@ -426,8 +588,9 @@ impl World {
     }
 
     fn check_size(&self) -> Verdict {
-        let has_garbage =
-            self.is_tidy && self.folder.keys().any(|number| self.is_replaced(*number));
+        // Only a run that holds the folder can delete what a superseded one has replaced.
+        let is_strict = self.is_tidy && !self.lacks_locks;
+        let has_garbage = is_strict && self.folder.keys().any(|number| self.is_replaced(*number));
         ensure(!has_garbage, "fills the disk")
     }
 
@@ -438,13 +601,10 @@ impl World {
         for (other, _) in self.folder.range(number + 1..) {
             let new = &self.truths[*other];
             let is_successor = match (old.kind, new.kind) {
-                _ if new.kind != SnapshotKind::MidStep && self.is_stale(*other) => false,
-                _ if new.is_superseded == Some(true) => false,
+                (_, SnapshotKind::MidStep) if self.is_superseded(*other) => false,
                 (SnapshotKind::MidStep, SnapshotKind::MidStep) => new.branch == old.branch,
                 (SnapshotKind::MidStep, _) | (_, SnapshotKind::MidStep) => false,
-                _ => self
-                    .lineage(Some(*other))
-                    .any(|ancestor| ancestor == number),
+                _ => self.descends(*other, number) && self.can_replace(*other),
             };
             later.extend(is_successor.then_some(new));
         }
@@ -471,6 +631,13 @@ impl World {
             && has_intact(&|new| old.kind != SnapshotKind::Finished || new.kind == old.kind)
     }
 
+    /// A stale file replaces nothing, unless a run that holds the folder has continued from it.
+    fn can_replace(&self, number: usize) -> bool {
+        let mut later = self.folder.range(number + 1..).map(|(other, _)| *other);
+        let continues = |other| !self.is_superseded(other) && self.descends(other, number);
+        !self.is_stale(number) || (self.is_superseded(number) && later.any(continues))
+    }
+
     fn meddle(&mut self) {
         let Some(number) = self.rng.choice(self.folder.keys().copied()) else {
             return;
@@ -490,14 +657,22 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Verdict {
     let mut world = World {
         keep: [1, 2, 3, 12][rng.usize(..4)],
         is_tidy: rng.u32(..3) == 0,
+        lacks_locks: rng.bool(),
+        record: None,
         rng,
         mutant,
         truths: Vec::new(),
         folder: BTreeMap::new(),
         orphans: Vec::new(),
+        survivors: Vec::new(),
     };
     for id in 1..=JOBS {
-        world.run_job(id, takes_checkpoints)?;
+        if world.lacks_locks && world.rng.bool() {
+            world.look(id)?;
+        } else {
+            world.run_job(id, takes_checkpoints)?;
+        }
+        world.run_survivors()?;
         world.maybe_save_late()?;
         world.meddle();
     }
@@ -529,8 +704,14 @@ fn each_mutant_is_detected() {
         (Mutant::LateSaveForgetsStart, "resumes from the wrong file"),
         (Mutant::LateSavePrunes, "deletes saved work"),
         (Mutant::ResumePrunesForStale, "deletes saved work"),
+        (Mutant::RecordIsIgnored, "resumes from the wrong file"),
+        (Mutant::StaleSavePrunes, "deletes saved work"),
+        (Mutant::SupersededSaveNeverPrunes, "fills the disk"),
+        (Mutant::SupersededSavePrunesAll, "deletes saved work"),
+        (Mutant::LookSavesIfOvertaken, "a look undoes work"),
+        (Mutant::BlankLooksLikeWork, "resumes from the wrong file"),
     ] {
-        let found = (0..HISTORIES).find_map(|seed| run(seed, Some(mutant)).err());
-        assert_eq!(found, Some(expected), "{mutant:?}");
+        let is_found = (0..HISTORIES).any(|seed| run(seed, Some(mutant)) == Err(expected));
+        assert!(is_found, "{mutant:?}");
     }
 }

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import logging.handlers
 import os
 import shutil
 import subprocess
@@ -232,6 +233,30 @@ def use_another_folder():
 
 def test_a_machine_with_another_folder_at_the_same_path_saves_and_resumes():
     jobs.run(use_another_folder, machines=3)
+
+
+def save_to_the_masters_own_disk():
+    SAVED.mkdir()
+    jobs.hide(SAVED, 0)
+    for option in "resume", "snapshots":
+        with pytest.raises(mcomp.Error, match=r"m0: .*shared file system.*run a server") as refused:
+            jobs.scratch(1, 1, **{option: SAVED})
+        assert ("remote_snapshots=True" in str(refused.value)) == (option == "snapshots")
+
+    # An earlier run's record must not supersede ours.
+    jobs.shell(0, f"umask 077; echo scratch-0123456789ab >{SAVED}/.mcomp.run")
+    said = logging.handlers.BufferingHandler(100)
+    logging.getLogger("mcomp").addHandler(said)
+    with jobs.scratch(1, 1, snapshots=SAVED, remote_snapshots=True):
+        mcomp.put("result", 7)
+    jobs.shell(0, f"test -f {SAVED}/*.mcs; test ! -e {SAVED}/.mcomp.run")
+    return [record.getMessage() for record in said.buffer]
+
+
+def test_a_folder_that_only_the_master_sees_needs_an_option_and_is_named_with_its_machine():
+    at_start, at_end = jobs.run(save_to_the_masters_own_disk, machines=1)
+    assert at_start.endswith(f"{SAVED} on m0")
+    assert at_end.endswith(".mcs on m0")
 
 
 def drop_writes():

@@ -307,20 +307,11 @@ def test_a_task_of_a_job_array_is_told_once_that_its_cluster_is_private():
         assert task.stderr.count(b"task of a job array") == 1
 
 
-def test_a_snapshot_warns_only_if_it_ends_with_its_cluster(tmp_path, recwarn):
-    with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
-        mcomp.snapshot()
-    assert not any("deleted" in str(warning.message) for warning in recwarn)
-    with mcomp.scratch(1, "1MiB"), pytest.warns(RuntimeWarning, match="will be deleted.*resume="):
-        path = mcomp.snapshot().path
-    assert not os.path.exists(path)
-
-
 def test_restoring_a_name_spares_its_neighbors():
     with mcomp.scratch(1, "1MiB"):
         for name in "run1", "run1/grid", "run10", "run1_sum":
             mcomp.create(name, 1)
-        saved = mcomp.snapshot()
+        saved = mcomp.snapshot(temporary=True)
         assert saved.restore("run1") == ["run1", "run1/grid"]
         assert saved.restore("run1/", to="old") == ["old/grid"]
         assert command("restore", saved.path, "--prefix=run1", "--to=b").split() == ["b", "b/grid"]
@@ -600,6 +591,48 @@ def test_another_job_reads_a_file_that_our_key_next_to_it_signed(folder):
         (folder / KEY).chmod(0o644)
         with pytest.raises(mcomp.Error, match="unsigned=True"):
             mcomp.open_snapshot(file)
+
+
+def test_the_key_next_to_a_jobs_file_does_without_a_missing_secret(folder, tmp_path, monkeypatch):
+    (file,) = files_in(folder)
+    config = tmp_path / "mcomp.cfg"
+    config.write_text(
+        '[cluster]\nname = "clone"\nk = 4096\nn = 1\n[[server]]\naddress = "127.0.0.1:1"\n'
+        '[security]\nsecret_file = "missing"\n'
+    )
+    config.chmod(0o600)
+    monkeypatch.setenv("MCOMP_CONFIG", str(config))
+    read = "import mcomp, sys; print(mcomp.open_snapshot(sys.argv[1]).get('state'))"
+    assert "7" in run(sys.executable, "-c", read, file)
+    command("snapshot", "verify", str(file))
+    (folder / KEY).unlink()
+    refused = subprocess.run([sys.executable, "-c", read, file], capture_output=True, check=False)
+    assert b"cannot be checked" in refused.stderr
+
+
+@pytest.mark.parametrize("key", ["BACKUP", "DIR", "EVERY"])
+def test_a_variable_for_snapshots_that_a_job_would_not_take_is_refused(tmp_path, monkeypatch, key):
+    variable = f"MCOMP_SNAPSHOT_{key}"
+    monkeypatch.setenv(variable, "5min")
+    with pytest.raises(ValueError, match=f"{variable}.*unset it"):
+        mcomp.scratch(resume=tmp_path / "saved")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_worker_that_expects_a_backup_does_not_wait_for_it(tmp_path):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
+        worker = [sys.executable, "-c", "import mcomp; mcomp.snapshot()"]
+        variables = {**os.environ, "MCOMP_SNAPSHOT_BACKUP": "copies"}
+        done = subprocess.run(
+            worker, env=variables, capture_output=True, check=False, timeout=TIMEOUT
+        )
+        assert b"unset $MCOMP_SNAPSHOT_BACKUP" in done.stderr
+
+
+@pytest.mark.parametrize("options", [{}, {"resume": "old", "snapshots": "new"}])
+def test_a_remote_folder_is_only_for_saving(options):
+    with pytest.raises(ValueError, match=r"needs snapshots=.*excludes resume="):
+        mcomp.scratch(remote_snapshots=True, **options)
 
 
 def flip(folder, offset):

@@ -43,6 +43,15 @@ pub(super) fn request_with_key(
     progress: &mut dyn FnMut(SnapshotProgress),
     published: &mut dyn FnMut(Option<SnapshotCreated>),
 ) -> Result<(String, SnapshotCreated), RequestError> {
+    // A job's start refuses the variable, but a worker or a later program can still have it.
+    if config.is_scratch()
+        && let Some(backup) = &config.snapshot().backup
+    {
+        return Err(RequestError::Config(format!(
+            "a scratch cluster cannot copy its snapshots to {}: unset $MCOMP_SNAPSHOT_BACKUP",
+            backup.display()
+        )));
+    }
     let current = current_config(config, cancellation);
     let (id, name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| RequestError::call(&name, error);

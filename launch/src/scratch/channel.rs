@@ -73,6 +73,8 @@ pub(super) enum ControllerMessage {
         /// If set, the snapshot master must find a signing key with this fingerprint in the
         /// snapshot folder, which proves that it shares the folder with the controller.
         shared_key: Option<String>,
+        /// Whether the controller will record this run in the snapshot folder.
+        takes_folder: bool,
     },
     /// The job is about to start, so the memory must be saved if the controller is lost.
     SaveIfOrphaned(OrphanPlan),

@@ -40,6 +40,8 @@ pub struct ScratchOptions {
     pub replicas: Option<u32>,
     /// A snapshot folder that outlives the cluster.
     pub snapshots: Option<PathBuf>,
+    /// Whether that folder may be one that only the servers' machines see.
+    pub remote_snapshots: bool,
     /// The snapshot file to start from, or a folder in which to look for one.
     pub resume: Option<PathBuf>,
     /// The interval of periodic snapshots, which also declares that any instant is a valid state.

@@ -41,6 +41,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// We advise pruning a folder only if that frees at least this much.
 const MIN_ADVISED_BYTES: u64 = 64 << 20;
 
+/// The variables with which a permanent cluster would keep data, each with the alternative for a
+/// job. A scratch cluster's processes ignore all variables, so we refuse these.
+const UNSUPPORTED_VARIABLES: [(&str, &str); 3] = [
+    ("MCOMP_SNAPSHOT_BACKUP", "copy the job's folder yourself"),
+    ("MCOMP_SNAPSHOT_DIR", "pass resume= (--resume)"),
+    ("MCOMP_SNAPSHOT_EVERY", "pass every= (--every)"),
+];
+
+const USE_REMOTE_FOLDER: &str = "To use a folder that only the workers see, pass \
+     remote_snapshots=True (--remote-snapshots)";
+
 /// Where a scratch cluster saves its snapshots, and which snapshot it loads at startup.
 #[derive(Default)]
 pub(super) struct Snapshots {
@@ -49,11 +60,16 @@ pub(super) struct Snapshots {
     pub(super) folder: Option<PathBuf>,
     /// The snapshot to load at startup.
     pub(super) resume: Option<Resume>,
-    /// The fingerprint of the key file in `folder` that signs the snapshots. `None` without
-    /// `--resume`. The machine that writes the snapshots checks that its key file at that path has
-    /// the same fingerprint, which shows that both machines see the same folder. If they didn't,
-    /// the next job would find no snapshot here, and would silently start with an empty cluster.
+    /// The fingerprint of the key file in `folder` that signs the snapshots. The machine that
+    /// writes the snapshots checks that its key file at that path has the same fingerprint, which
+    /// shows that both machines see the same folder. If they didn't, the results would end up on a
+    /// worker's own disk, and the next job would silently start with an empty cluster.
     pub(super) shared_key: Option<String>,
+    /// Whether the user has accepted a `folder` that we might not see.
+    pub(super) is_remote: bool,
+    /// Whether the cluster must [take](take_folder) the folder once it has started. A job that
+    /// doesn't resume takes none, because several of them can share a folder.
+    pub(super) takes_folder: bool,
     /// Messages about the snapshots, which we show to the user once the cluster has started.
     pub(super) notes: Vec<String>,
     /// The interval of periodic snapshots.
@@ -67,6 +83,7 @@ pub(super) struct Snapshots {
 impl Snapshots {
     /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from.
     pub(super) fn find(options: &ScratchOptions) -> Result<Snapshots, Error> {
+        refuse_unsupported(options)?;
         let folder = options.snapshots.as_deref().map(local_path).transpose()?;
         let mut source = options.resume.as_deref().map(local_path).transpose()?;
         // A file's key and its parents are next to the file itself, not next to a link to it.
@@ -82,7 +99,7 @@ impl Snapshots {
         }
         let mut snapshots = match (source, folder) {
             (Some(source), folder) => Snapshots::resuming(&source, folder)?,
-            (None, Some(folder)) => Snapshots::starting_empty(folder)?,
+            (None, Some(folder)) => Snapshots::starting_empty(folder, options)?,
             (None, None) if options.every.is_some() => {
                 return Err(Error::Usage(
                     "periodic snapshots need a folder that outlives the cluster: pass resume= \
@@ -119,10 +136,9 @@ impl Snapshots {
         let _ = sendmsg(socket, &data, &mut ancillary, SendFlags::NOSIGNAL);
     }
 
-    /// Returns the folder that the cluster must [take](take_folder) once it has started. A job that
-    /// doesn't resume takes none, because several of them can share a folder.
+    /// Returns the folder that the cluster must [take](take_folder), if any.
     pub(super) fn folder_to_take(&self) -> Option<PathBuf> {
-        self.folder.clone().filter(|_| self.shared_key.is_some())
+        self.folder.clone().filter(|_| self.takes_folder)
     }
 
     /// Tells the user about the files in the folder that will stay forever, if they are large.
@@ -165,9 +181,8 @@ impl Snapshots {
         ))
     }
 
-    fn starting_empty(folder: PathBuf) -> Result<Snapshots, Error> {
-        // We ignore errors, because the folder only has to exist on the machine that writes the
-        // snapshots, which might not be this one.
+    fn starting_empty(folder: PathBuf, options: &ScratchOptions) -> Result<Snapshots, Error> {
+        // The machine that writes the snapshots reports errors.
         let _ = create_folder(&folder);
         let mut notes = Vec::new();
         if matches!(Resume::find(&folder), Ok(Some(_))) {
@@ -177,8 +192,17 @@ impl Snapshots {
                 folder.display()
             ));
         }
+        let lock = lock(&folder, FileLock::TryShared, LOCK_TIMEOUT)?;
+        let has_other_machines = options.on.is_some() || !options.owner_machines.is_empty();
+        let mut shared_key = None;
+        if has_other_machines && !options.remote_snapshots {
+            let advise = |error: Error| error.with_text(format!("{error}. {USE_REMOTE_FOLDER}"));
+            shared_key = Some(prepare_folder(&folder).map_err(advise)?);
+        }
         Ok(Snapshots {
-            lock: lock(&folder, FileLock::TryShared, LOCK_TIMEOUT)?,
+            lock,
+            shared_key,
+            is_remote: options.remote_snapshots,
             folder: Some(folder),
             notes,
             ..Snapshots::default()
@@ -225,6 +249,7 @@ impl Snapshots {
             // `prepare_folder` creates a signing key if there is none. We call it only after
             // choosing the snapshot, so that a lost key is reported instead of being replaced.
             shared_key: Some(prepare_folder(&folder)?),
+            takes_folder: true,
             folder: Some(folder),
             resume,
             notes,
@@ -232,6 +257,62 @@ impl Snapshots {
             ..Snapshots::default()
         })
     }
+}
+
+/// Fails if the user has asked for snapshots that the cluster wouldn't take, or wouldn't find.
+fn refuse_unsupported(options: &ScratchOptions) -> Result<(), Error> {
+    for (name, alternative) in UNSUPPORTED_VARIABLES {
+        if let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) {
+            return Err(Error::Usage(format!(
+                "${name} is {value:?}, but it has no effect on a scratch cluster: unset it, and \
+                 {alternative}"
+            )));
+        }
+    }
+    if options.remote_snapshots && (options.snapshots.is_none() || options.resume.is_some()) {
+        return Err(Error::Usage(
+            "remote_snapshots= (--remote-snapshots) needs snapshots= (--snapshots), and excludes \
+             resume= (--resume), whose folder this machine has to read"
+                .into(),
+        ));
+    }
+    Ok(())
+}
+
+/// Prepares the user's snapshot folder on the machine that writes the snapshots. The other
+/// arguments are the controller's [`Snapshots::shared_key`] and [`Snapshots::takes_folder`].
+pub(super) fn prepare_for_master(
+    path: &Path,
+    shared_key: Option<&str>,
+    takes_folder: bool,
+) -> Result<(), Error> {
+    let not_shared = |problem: String| {
+        let advice = "choose a folder on a shared file system, or run a server on the machine \
+                      that starts the job";
+        if takes_folder {
+            format!("{problem}: {advice}")
+        } else {
+            format!("{problem}: {advice}. {USE_REMOTE_FOLDER}")
+        }
+    };
+    let key = prepare_folder(path).map_err(|error| match shared_key {
+        Some(_) => error.with_text(not_shared(error.to_string())),
+        None => error,
+    })?;
+    if shared_key.is_some_and(|shared| shared != key) {
+        return Err(Error::Usage(not_shared(format!(
+            "its {} is not the folder that the controller sees, so the snapshots would stay on \
+             that machine",
+            path.display()
+        ))));
+    }
+    // If the job takes no folder, an earlier run's record would supersede its snapshots. We clear
+    // that record here, because the controller might not see the folder.
+    if !takes_folder {
+        let cleared = Folder::open(path).and_then(|folder| folder.clear_run());
+        cleared.map_err(SnapshotError::from)?;
+    }
+    Ok(())
 }
 
 /// Records in a snapshot folder that it now belongs to this cluster, so that an earlier run that is
@@ -487,7 +568,7 @@ fn lock(folder: &Path, how: FileLock, timeout: Duration) -> Result<Option<File>,
 /// Creates a snapshot folder and its signing key if they are missing, and returns the key's
 /// fingerprint. We do this at startup, so that a bad path or an unsuitable file system fails the
 /// job before it has done any work.
-pub(super) fn prepare_folder(folder: &Path) -> Result<String, Error> {
+fn prepare_folder(folder: &Path) -> Result<String, Error> {
     create_folder(folder)?;
     Ok(ensure_snapshot_key(&folder.join(SNAPSHOT_KEY_NAME))?)
 }

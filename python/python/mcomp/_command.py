@@ -26,13 +26,13 @@ def path() -> str:
     return "mcomp"
 
 
-def spawn(words: list[str], streams: socket.socket) -> int:
+def spawn(words: list[str], streams: socket.socket, kept: tuple[str, ...] = ()) -> int:
     """Start a program in a new session, and return its process ID.
 
     The socket becomes its stdin, stdout and stderr. It inherits no other file descriptors, no
-    signal mask or dispositions, and no MCOMP_ variables, which might describe another cluster. It
-    ignores SIGUSR1 and SIGUSR2, because Slurm sends those to every process of a job, for example to
-    request a checkpoint.
+    signal mask or dispositions, and no MCOMP_ variables, which might describe another cluster,
+    except for those with a prefix in `kept`. It ignores SIGUSR1 and SIGUSR2, because Slurm sends
+    those to every process of a job, for example to request a checkpoint.
     """
     import signal
 
@@ -44,10 +44,11 @@ def spawn(words: list[str], streams: socket.socket) -> int:
         # glibc refuses to close a descriptor above `ulimit -n`, so the program inherits those.
         if 2 < descriptor < os.sysconf("SC_OPEN_MAX"):
             actions.append((os.POSIX_SPAWN_CLOSE, descriptor))
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
-    for name in "MCOMP_TEST_K", "MCOMP_TEST_OUTAGE":
-        if name in os.environ:
-            variables[name] = os.environ[name]
+    kept += ("MCOMP_TEST_K", "MCOMP_TEST_OUTAGE")
+    variables = {}
+    for name, value in os.environ.items():
+        if not name.startswith("MCOMP_") or name.startswith(kept):
+            variables[name] = value
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     line = ["/bin/sh", "-c", 'trap "" USR1 USR2; exec "$0" "$@"', *words]
     start = functools.partial(

@@ -64,7 +64,7 @@ pub fn node_daemon_line_seeds() -> Vec<Seed> {
         ),
         (
             "start",
-            r#"{"Start":{"config":"[cluster]\n","ids":[0,1],"shared_key":"ab"}}"#,
+            r#"{"Start":{"config":"[cluster]\n","ids":[0],"shared_key":"a","takes_folder":true}}"#,
         ),
         ("watch", r#"{"Watch":{"pid":300}}"#),
         ("revive", r#""Revive""#),

@@ -20,9 +20,9 @@ impl Settings {
     pub(super) fn given(options: &ScratchOptions) -> Result<Settings, Error> {
         if options.on.is_some() || options.launcher.is_some() || options.remote_workers {
             return Err(Error::Usage(
-                "a named cluster stays on this machine, so it takes no on= (--on), launcher= or \
-                 workers=: to keep data on several machines, install a permanent cluster with \
-                 `mcomp init`"
+                "a named cluster stays on this machine, so it takes no launcher=, no workers=, \
+                 and no on= (--on) but \"here\": to keep data on several machines, install a \
+                 permanent cluster with `mcomp init`"
                     .into(),
             ));
         }

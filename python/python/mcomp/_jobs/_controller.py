@@ -53,7 +53,8 @@ def spawn_controller(flags: list[str], proxy: Sequence[str] = ()) -> tuple[socke
         command.append(f"--owner-config={outer}")
     near, far = socket.socketpair()
     with far:
-        return near, _command.spawn([*command, *flags], far)
+        # The controller refuses the variables that ask for snapshots which it wouldn't take.
+        return near, _command.spawn([*command, *flags], far, kept=("MCOMP_SNAPSHOT_",))
 
 
 def run_command(flags: list[str], key: str) -> dict[str, Any]:

@@ -22,8 +22,8 @@ from mcomp._core import Dataset
 from mcomp._default_client import default_client
 from mcomp._display import log
 from mcomp._errors import ClusterLostError, Error, make
-from mcomp._jobs import _addresses, _ending
-from mcomp._jobs._collectives import Group, count_ranks, group_of
+from mcomp._jobs import _addresses, _ending, _ranks
+from mcomp._jobs._collectives import Group, group_of
 from mcomp._jobs._controller import Controller, spawn_controller
 from mcomp._jobs._discovery import import_ray
 from mcomp._jobs._launchers import Launcher, LaunchSpec
@@ -34,9 +34,6 @@ _KEEP_MAX = 1_000_000
 
 _FOLDER_PREFIX = "/dev/shm/mcomp-scratch-"
 """How the path to the folder of a scratch cluster begins."""
-
-_DEFAULTS = (("replicas", 1), ("keep", 3))
-"""The arguments of `mcomp.scratch` whose default is a number."""
 
 _SECTIONS = ""
 """Extra sections for the cluster's mcomp.cfg. Only tests set this."""
@@ -61,6 +58,7 @@ class Settings:
     interface: str | None = None
     ports: str | None = None
     snapshots: str | os.PathLike[str] | None = None
+    remote_snapshots: bool = False
     resume: str | os.PathLike[str] | None = None
     every: str | float | None = None
     keep: int = 3
@@ -102,9 +100,11 @@ class Settings:
             )
         if not 1 <= operator.index(self.keep) <= _KEEP_MAX:
             raise make("usage", f"invalid keep={self.keep}: pass a number from 1 to {_KEEP_MAX}")
-        # A stray 0 or "" must not turn encryption off.
-        if not isinstance(self.encrypt, bool):
-            raise TypeError(f"encrypt has type {type(self.encrypt).__name__}: pass True or False")
+        # A stray 0 or "" must not turn encryption off, nor a path the check of the folder.
+        for name in ("encrypt", "remote_snapshots"):
+            value = getattr(self, name)
+            if not isinstance(value, bool):
+                raise TypeError(f"{name} has type {type(value).__name__}: pass True or False")
         if self.workers is not None and not (_is_ray(self.workers) or _is_dask(self.workers)):
             raise make("usage", f'invalid workers={self.workers!r}: pass a Dask Client, or "ray"')
         for system in (self.on, self.workers):
@@ -137,9 +137,12 @@ class Settings:
             value = getattr(self, name)
             if value is not None:
                 flags.append(f"--{name}={os.path.expanduser(os.fsdecode(value))}")
+        if self.remote_snapshots:
+            flags.append("--remote-snapshots")
         if self.workers is not None:
             flags.append("--remote-workers")
-            if self.on is None and (address := _address_for(self.workers)):
+            is_local = self.on is None or _ranks.is_here(self.on)
+            if is_local and (address := _address_for(self.workers)):
                 flags.append(f"--own-address={address}")
         for name in ("compress", "encrypt"):
             flags.append(f"--{name}={'true' if getattr(self, name) else 'false'}")
@@ -160,7 +163,7 @@ class Settings:
     def __str__(self) -> str:
         arguments = []
         for name, value in vars(self).items():
-            is_default = value is None or value is True or (name, value) in _DEFAULTS
+            is_default = value == getattr(Settings, name)
             if _is_dask(value):
                 arguments.append(f"{name}=<the same Client>")
             elif not is_default:
@@ -192,7 +195,7 @@ def scratch(settings: Settings) -> Scratch:
     # Ranks check their arguments together, so that a mistake on one of them raises on all.
     if group is None:
         settings.check()
-        _warn_if_private(settings)
+        _check_private(settings)
     # All ranks must take part in a start, so none can decide by itself to reuse a cluster.
     is_interactive = group is None and _ending.is_interactive()
     previous = _running[-1] if _running else None
@@ -237,29 +240,24 @@ def scratch(settings: Settings) -> Scratch:
     return Scratch(settings, group)
 
 
-def _warn_if_private(settings: Settings) -> None:
-    """Warn if the job's other processes probably expect to share this cluster, but won't."""
+def _check_private(settings: Settings) -> None:
+    """Object if the job's other processes probably expect to share this cluster, but won't."""
     is_for_workers = _is_ray(settings.on) or _is_dask(settings.on) or settings.workers is not None
-    # If this process or the one that forked it has a cluster, another one is no accident.
-    if is_for_workers or _running:
+    if is_for_workers or _ranks.is_here(settings.on):
         return
+    _ranks.refuse_private()
     outer = os.getenv("MCOMP_CONFIG", "")
-    # Unlike a Python program that owns a cluster, the command also sets $MCOMP_PROGRAM.
+    # The command sets $MCOMP_PROGRAM, but users can too, so this guess only justifies a warning.
     is_in_command = "MCOMP_PROGRAM" in os.environ and outer.startswith(_FOLDER_PREFIX)
-    if is_in_command and os.path.exists(outer):
-        message = (
+    # If this process or the one that forked it has a cluster, another one is no accident.
+    if is_in_command and os.path.exists(outer) and not _running:
+        warnings.warn(
             "this program runs under `mcomp scratch`, and mcomp.scratch() hides that cluster "
-            "behind a private one: remove the call to share arrays with the rest of the job"
+            "behind a private one: remove the call to share arrays with the rest of the job, or "
+            'pass on="here"',
+            RuntimeWarning,
+            stacklevel=4,
         )
-    elif (ranks := count_ranks()) > 1:
-        message = (
-            f"this process is one of {ranks} ranks, and mcomp.scratch() starts a private cluster "
-            'that the others do not see: to share one, pass on="torch" or on=MPI.COMM_WORLD on '
-            "every rank, or run the job under `mcomp scratch`"
-        )
-    else:
-        return
-    warnings.warn(message, RuntimeWarning, stacklevel=4)
 
 
 class Scratch(Cluster):
@@ -465,7 +463,7 @@ def _address_for(workers: Any) -> str | None:
 
 def _choose_launcher(on: Any) -> Launcher:
     """Return the launcher for the `on` argument of `mcomp.scratch`."""
-    if on is None:
+    if on is None or _ranks.is_here(on):
         return Launcher()
     if (
         isinstance(on, (list, tuple))
@@ -486,6 +484,6 @@ def _choose_launcher(on: Any) -> Launcher:
         return DaskLauncher(on)
     raise make(
         "usage",
-        f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", "torch", an mpi4py communicator, '
-        "or a list of ssh hosts",
+        f'invalid on={on!r}: pass "here", a Dask Client, "ray", "slurm", "torch", an mpi4py '
+        "communicator, or a list of ssh hosts",
     )

@@ -3,9 +3,12 @@
 //! If we have a key, the signature decides. But whoever can replace a file can also delete the key
 //! next to it, so without a key we accept only files that no other user can have written.
 
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 
+use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
+use mcomp_net::auth::SecretError;
 use mcomp_net::own_user;
 
 use crate::SnapshotError;
@@ -25,7 +28,8 @@ const WRITABLE_FOR_OTHERS: u32 = 0o022;
 ///
 /// # Errors
 ///
-/// The same as for [`file_keys`].
+/// The same as for [`file_keys`]. But a missing secret, as in a fresh clone of a project, doesn't
+/// matter to a job's file that has its key next to it.
 pub fn keys_for_file(
     config: Option<&Config>,
     file: &SnapshotFile,
@@ -33,7 +37,13 @@ pub fn keys_for_file(
     let Some(config) = config else {
         return Ok(key_beside(file));
     };
-    let Some(mut keys) = file_keys(config)? else {
+    let keys = match file_keys(config) {
+        Err(error) if is_missing_secret(&error) && file.meta().is_of_job() => {
+            return key_beside(file).map(Some).ok_or(error);
+        }
+        keys => keys?,
+    };
+    let Some(mut keys) = keys else {
         return Ok(key_beside(file));
     };
     if config.is_scratch()
@@ -42,6 +52,13 @@ pub fn keys_for_file(
         keys.extend(neighbor);
     }
     Ok(Some(keys))
+}
+
+fn is_missing_secret(error: &SnapshotError) -> bool {
+    let SnapshotError::Request(RequestError::Secret(error)) = error else {
+        return false;
+    };
+    matches!(&**error, SecretError::Io { source, .. } if source.kind() == ErrorKind::NotFound)
 }
 
 fn key_beside(file: &SnapshotFile) -> Option<FileKeys> {

@@ -78,7 +78,7 @@ impl FinalPause {
     }
 
     /// Handles PAUSE_WRITES. After a success, each change that we acknowledge is already in the
-    /// memory or in the log. After BUSY the pause holds too, but an earlier change is still running.
+    /// memory or in the log. After BUSY the pause holds too, but an earlier change is running.
     pub(crate) fn hold(
         &self,
         connection: u64,

@@ -16,15 +16,19 @@ use std::time::{Duration, Instant};
 use mcomp_client::snapshot::RequestError;
 use mcomp_client::snapshot::connect::{connect_with, timeouts};
 use mcomp_config::Config;
-use mcomp_net::{CallError, Cancellation, ConnectError, Connection};
+use mcomp_net::{CallError, Cancellation, ConnectError, Connection, Timeouts};
 use mcomp_process::spawn_thread;
 use mcomp_wire::control::{PauseWrites, WritesPaused};
+use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{Kind, Role, Status};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::SnapshotError;
 
+/// How long we wait for a server to pause. We ignore `client.timeout`, because a long one could use
+/// up the time that a job has left for its snapshot.
+const REPLY_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// The delay before we ask a busy server again.
 const BUSY_DELAY: Duration = Duration::from_millis(20);
 /// How often we check that a server still has our pause.
@@ -35,7 +39,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct FinalPause {
     servers: Vec<PausedServer>,
     start: PauseStart,
-    timeout: Duration,
 }
 
 /// The start of a [`FinalPause`], which the snapshot must wait for.
@@ -107,7 +110,6 @@ impl FinalPause {
         FinalPause {
             servers,
             start: PauseStart(Arc::new(Mutex::new(started))),
-            timeout: config.client().command_timeout,
         }
     }
 
@@ -124,11 +126,12 @@ impl FinalPause {
             // If there is no thread, its verdict says why.
             let _ = server.keep.send(PauseWrites { keep_secs });
         }
-        let deadline = Instant::now() + self.timeout;
+        let deadline = Instant::now() + REPLY_TIMEOUT.get();
         let mut gaps = PauseGaps::default();
         for PausedServer { name, verdict, .. } in self.servers {
             let left = deadline.saturating_duration_since(Instant::now());
-            let timed_out = |_| Err(SnapshotError::call(name, CallError::TimedOut(self.timeout)));
+            let silence = CallError::TimedOut(REPLY_TIMEOUT.get());
+            let timed_out = |_| Err(SnapshotError::call(name, silence));
             match verdict.recv_timeout(left).unwrap_or_else(timed_out) {
                 Ok(has_unseen_stores) => gaps.has_unseen_stores |= has_unseen_stores,
                 Err(error) => gaps.failure = gaps.failure.or(Some(error)),
@@ -216,10 +219,10 @@ impl Holder {
         }
     }
 
-    /// Sends PAUSE_WRITES. We try again for as long as a command would, while the server is waiting
-    /// for earlier requests, or is stopping.
+    /// Sends PAUSE_WRITES. We try again if the server is waiting for earlier requests, or is
+    /// stopping, or has closed our connection.
     fn ask(&mut self, request: PauseWrites) -> Result<Answer, SnapshotError> {
-        let deadline = Instant::now() + self.config.client().command_timeout;
+        let deadline = Instant::now() + REPLY_TIMEOUT.get();
         loop {
             let was_connected = self.connection.is_some();
             let error = match self.ask_once(request) {
@@ -271,7 +274,10 @@ impl Holder {
             self.config.servers()[self.id as usize].address.to_string(),
             (self.id, 0),
             Role::Node,
-            timeouts(&self.config),
+            Timeouts {
+                request: REPLY_TIMEOUT.get(),
+                ..timeouts(&self.config)
+            },
             &Cancellation::default(),
             to_error,
         );

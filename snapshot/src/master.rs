@@ -23,9 +23,7 @@ use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
-use mcomp_wire::control::{
-    ListedSnapshot, Occasion, SnapshotCollect, SnapshotCreated, SnapshotProgress,
-};
+use mcomp_wire::control::{Occasion, SnapshotCollect, SnapshotCreated, SnapshotProgress};
 use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords, Work};
 use mcomp_wire::{Role, Status};
 use parking_lot::Mutex;
@@ -42,13 +40,12 @@ use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
     BLOCK_BYTES, Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta,
     Parent, STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry,
-    SnapshotFile, SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Timing, Unsigned,
-    authenticate, io_error, newest_lost, timing_of,
+    SnapshotFile, SnapshotKey, SnapshotKind, SnapshotWriter, Timing, Unsigned, authenticate,
+    io_error, is_stale, newest_lost, timing_of,
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
 use crate::members::Members;
 use crate::parallel::{BufferBudget, REPORT_EVERY};
-use crate::peer_folder::local_folder;
 use crate::resume::baseline::find_unchanged;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
@@ -62,12 +59,6 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// For how long we write every byte ourselves, after the other processes have failed to.
 const WRITE_ALONE_TIME: Duration = Duration::from_secs(3600);
-
-/// Maximum number of snapshots in a listing that we send to a peer.
-const MAX_LISTED: usize = 100;
-
-const TEMPORARY_FOLDER_WARNING: &str = "this snapshot will be deleted when the scratch cluster \
-     ends: to keep it, copy its file, or give the cluster a folder with resume= (--resume)";
 
 /// What a running snapshot reports.
 pub(crate) enum SnapshotUpdate {
@@ -300,30 +291,6 @@ impl Master {
     }
 }
 
-/// Lists this cluster's most recent snapshots in the local folder, newest first. If a file couldn't
-/// be read, its error is returned alongside the list.
-pub(crate) fn newest_snapshots(
-    config: &Config,
-) -> Result<(Vec<ListedSnapshot>, Option<FileError>), SnapshotError> {
-    let Some(folder) = local_folder(config)? else {
-        return Ok((Vec::new(), None));
-    };
-    let (entries, read_error) = folder.scan()?;
-    let listed = |entry: SnapshotEntry| {
-        let meta = entry.meta.filter(|meta| meta.cluster == config.name())?;
-        Some(ListedSnapshot {
-            name: entry.name,
-            created_us: meta.created_us,
-            file_bytes: entry.size_bytes,
-            full: meta.parent.is_none(),
-            complete: entry.state == SnapshotState::Complete,
-            poisoned_blocks: entry.poisoned_blocks.unwrap_or(0),
-        })
-    };
-    let newest_first = entries.into_iter().rev().filter_map(listed);
-    Ok((newest_first.take(MAX_LISTED).collect(), read_error))
-}
-
 /// One attempt to create a snapshot, with a fixed list of servers.
 struct SnapshotAttempt<'a> {
     /// The configuration, with the server list as of the start of the attempt.
@@ -352,6 +319,8 @@ struct PlannedSnapshot<'a> {
     keys: Option<FileKeys>,
     folder: &'a Folder,
     hold_us: u64,
+    /// Whether a resume will pass over the file, because of another run's work.
+    is_stale: bool,
 }
 
 impl SnapshotAttempt<'_> {
@@ -378,8 +347,7 @@ impl SnapshotAttempt<'_> {
         let records = cut
             .position()
             .and_then(|_| metadata.admin().snapshot_records().ok());
-        if let Some(chain) = self.unchanged(&cut, table.as_deref(), &folder) {
-            let created = describe_existing(&chain, cut.hold().as_micros() as u64, limit);
+        if let Some(created) = self.unchanged(&cut, table.as_deref(), records.as_ref(), &folder) {
             cut.end(None);
             return Ok(created);
         }
@@ -411,10 +379,14 @@ impl SnapshotAttempt<'_> {
                 record(&metadata, records, &plan.meta);
             }
             if plan.meta.timing == Timing::Superseded {
+                let consequence = if plan.is_stale {
+                    "a resume loads it only by name, and no older file is deleted"
+                } else {
+                    "it counts only as long as that run saves nothing"
+                };
                 self.warn(format!(
-                    "a later run of the job has taken over {}, so this snapshot is superseded: a \
-                     resume loads it only by name, and no older file is deleted. Stop this run, \
-                     or give each job its own folder",
+                    "a later run of the job has taken over {}, so this snapshot is superseded: \
+                     {consequence}. Stop one of the runs, or give each job its own folder",
                     folder.dir().path().display()
                 ));
             }
@@ -530,27 +502,25 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Returns the snapshot that the job has resumed from, if it certainly makes a new one
-    /// unnecessary. A finished job must leave a file that can be copied on its own.
+    /// Describes an existing snapshot, if it certainly makes a new one unnecessary.
     fn unchanged(
         &self,
         cut: &CutCoordinator,
         table: Option<&[SavedAllocation]>,
+        records: Option<&SnapshotRecords>,
         folder: &Folder,
-    ) -> Option<Chain> {
+    ) -> Option<SnapshotCreated> {
         let SnapshotRequest::Job(occasion, Some(baseline)) = self.request else {
             return None;
         };
-        let chain = find_unchanged(
-            &self.config,
-            &baseline,
-            cut,
-            table?,
-            folder,
-            self.policy.is_urgent,
-        )
-        .ok()??;
-        (chain.meta().is_full() || occasion != Occasion::Finished).then_some(chain)
+        let loaded = (&baseline, records?.ancestors.first()?);
+        let chain = find_unchanged(&self.config, loaded, cut, table?, folder, occasion).ok()??;
+        Some(SnapshotCreated {
+            // This tells the controller that its baseline still holds, even if another run has
+            // replaced that file.
+            cut: baseline.cut,
+            ..describe_existing(&chain, cut.hold().as_micros() as u64, self.limit)
+        })
     }
 
     /// Returns the work that the new snapshot belongs to. `previous` is this cluster's newest
@@ -665,10 +635,6 @@ impl SnapshotAttempt<'_> {
         // A run takes the folder before it saves. By looking after the listing, we can't number our
         // file above one of its files without noticing that run. A late save has its own rule.
         let is_superseded = !self.policy.is_late && self.is_superseded_in(folder);
-        // Nothing would delete these files, so they would fill the disk that the new run needs.
-        if is_superseded && self.policy.is_periodic {
-            return Err(SnapshotError::taken_over(folder.dir().path()));
-        }
         let is_ours = |meta: &Meta| meta.cluster == self.config.name();
         let ours = entries
             .iter()
@@ -705,9 +671,6 @@ impl SnapshotAttempt<'_> {
         if matches!(self.request, SnapshotRequest::Job(Occasion::Finished, _)) {
             fallback_parent = parents.choose(SnapshotRequest::Job(Occasion::FinalChanges, None));
         }
-        if self.config.is_scratch() && self.config.job_folder().is_none() {
-            self.warn(TEMPORARY_FOLDER_WARNING.to_owned());
-        }
         let number = next_number(&entries, keys.as_ref());
         let previous = ours
             .clone()
@@ -723,6 +686,11 @@ impl SnapshotAttempt<'_> {
             meta.timing = Timing::Late;
         } else if let SnapshotRequest::Job(occasion, _) = self.request {
             meta.timing = timing_of(occasion, meta.cluster_id, &entries);
+        }
+        let is_stale = is_stale(&meta, &entries);
+        // Nothing would delete these files, so they would fill the disk that the new run needs.
+        if is_stale && self.policy.is_periodic {
+            return Err(SnapshotError::taken_over(folder.dir().path()));
         }
         if let Some(previous) = previous {
             self.warn_if_memory_lost(&entries, previous, &meta);
@@ -741,6 +709,7 @@ impl SnapshotAttempt<'_> {
             keys,
             folder,
             hold_us: cut.hold().as_micros() as u64,
+            is_stale,
         })
     }
 
@@ -951,7 +920,12 @@ impl SnapshotAttempt<'_> {
         let folder = plan.folder;
         let new = &plan.meta;
         let is_damaged = self.faults.lock().damaged.contains(&new.cut);
-        if is_damaged || new.timing == Timing::Superseded || !self.may_delete_in(folder) {
+        let may_delete = match new.timing {
+            // Such a file replaces only our other superseded ones.
+            Timing::Superseded => !plan.is_stale && !self.policy.is_late,
+            Timing::InTime | Timing::Late => self.may_delete_in(folder),
+        };
+        if is_damaged || !may_delete {
             return Ok(());
         }
         let keep = self.config.snapshot().keep as usize;

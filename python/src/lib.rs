@@ -19,6 +19,7 @@ mod dataset;
 mod error;
 mod local_memory;
 mod resident;
+mod sealing;
 #[expect(unsafe_code, reason = "the interpreter's sockets and signal handler")]
 mod signals;
 #[expect(unsafe_code, reason = "the interpreter's sockets")]
@@ -52,13 +53,15 @@ mod _core {
     #[pymodule_export]
     use super::local_memory::check_copy;
     #[pymodule_export]
+    use super::sealing::{Recipient, seal};
+    #[pymodule_export]
     use super::signals::SignalPipe;
     #[pymodule_export]
     use super::sigterm::{ControllerConnection, SigtermFallback};
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]
-    use super::{find_named, is_scratch_name, main, parse_size, printable};
+    use super::{find_named, find_rank, is_scratch_name, main, parse_size, printable};
 
     /// The size from which `check_copy` checks. Hot paths compare with it to save the call.
     #[pymodule_export]
@@ -79,6 +82,14 @@ fn find_named(py: Python<'_>, name: &str) -> Option<String> {
     let name = name.parse().ok()?;
     let entry = py.detach(|| mcomp_launch::scratch::named::find_running(&name))?;
     serde_json::to_string(&entry).ok()
+}
+
+/// If a launcher has started this process as one of several ranks, describes that, and returns
+/// whether some of the others are known to be on other machines.
+#[pyfunction]
+fn find_rank() -> Option<(String, bool)> {
+    let rank = mcomp_launch::scratch::ranks::Rank::of_this_process()?;
+    Some((rank.to_string(), rank.spans_machines()))
 }
 
 /// Returns whether a cluster with this name is a scratch cluster, even if it has ended.

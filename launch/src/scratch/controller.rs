@@ -269,6 +269,7 @@ impl Controller {
             config: text.clone(),
             ids: self.plan.ids_of(at),
             shared_key: self.plan.snapshots.shared_key.clone(),
+            takes_folder: self.plan.snapshots.takes_folder,
         });
         let timeout = START_TIMEOUT + START_TIMEOUT_PER_GIB * self.plan.gib_per_machine();
         self.request_all(requests.collect(), timeout)?;
@@ -289,6 +290,11 @@ impl Controller {
             join_spec: join_spec.encode(),
             server_daemons,
         };
+        if self.plan.snapshots.is_remote {
+            let folder = started.config.snapshot().dir.display().to_string();
+            let place = self.locate(&started.config, &folder);
+            started.notes.push(format!("snapshots go to {place}"));
+        }
         if let Some(resume) = self.plan.snapshots.resume.take() {
             started.resumed = Some(resume.path().to_owned());
             let config = started.config.clone();
@@ -371,6 +377,15 @@ impl Controller {
         let mut machines = in_failover_order.map(|id| self.plan.machine_of(id));
         let first = machines.find(|at| self.node_daemons[*at].is_reachable());
         first.unwrap_or_default()
+    }
+
+    /// Describes a path in the snapshot folder, with its machine if the user might not see it here.
+    pub(super) fn locate(&self, config: &Config, path: &str) -> String {
+        if !self.plan.snapshots.is_remote {
+            return path.to_owned();
+        }
+        let machine = self.plan.machine_of(config.snapshot().master);
+        format!("{path} on {}", self.name(machine))
     }
 
     /// Sends a message to all node daemons, and returns the indexes of those that can receive it

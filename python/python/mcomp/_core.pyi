@@ -27,6 +27,7 @@ __all__ = [
     "MappedCopy",
     "Mapping",
     "Pinned",
+    "Recipient",
     "SignalPipe",
     "SigtermFallback",
     "SoftReference",
@@ -35,12 +36,14 @@ __all__ = [
     "check_copy",
     "create_snapshot",
     "find_named",
+    "find_rank",
     "is_scratch_name",
     "main",
     "parse_size",
     "plain_copies",
     "printable",
     "read_lists",
+    "seal",
     "snapshot_age",
 ]
 
@@ -257,6 +260,13 @@ class Append:
     def discard(self) -> None: ...
 
 @final
+class Recipient:
+    def __new__(cls) -> Recipient: ...
+    @property
+    def public_key(self) -> bytes: ...
+    def open(self, sealed: bytes) -> bytes: ...
+
+@final
 class SignalPipe:
     def __new__(cls) -> SignalPipe: ...
     def fileno(self) -> int: ...
@@ -367,11 +377,17 @@ class SoftReference:
 
 def address_of(buffer: Any) -> int | None: ...
 def check_copy(nbytes: int, remedy: str) -> None: ...
+def seal(public_key: bytes, message: bytes) -> bytes: ...
 def snapshot_age(cluster: Cluster, timeout: float) -> int | None: ...
 def create_snapshot(
-    cluster: Cluster, keep: int | None, incremental: bool, progress: Callable[[int, int], None]
+    cluster: Cluster,
+    keep: int | None,
+    incremental: bool,
+    temporary: bool,
+    progress: Callable[[int, int], None],
 ) -> Created: ...
 def find_named(name: str) -> str | None: ...
+def find_rank() -> tuple[str, bool] | None: ...
 def main(arguments: list[str]) -> int: ...
 def is_scratch_name(name: str) -> bool: ...
 def parse_size(text: str) -> int: ...

@@ -113,6 +113,7 @@ SAVERS = {
 DUMPERS = {
     "pickle": to_open_file(pickle.dump),
     "alias": to_open_file(lambda value, file: save(value, file, protocol=2)),
+    "parameter": to_open_file(lambda value, file, saver=pickle.dump: saver(value, file)),
     "thread": to_open_file(in_thread),
     "asyncio": to_open_file(lambda *both: asyncio.run(asyncio.to_thread(pickle.dump, *both))),
     "nested": to_open_file(lambda value, file: pickle.dump(Packed(value), file)),

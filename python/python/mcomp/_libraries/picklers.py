@@ -108,11 +108,11 @@ def _callee_names(code: CodeType, offset: int) -> list[_Name]:
         if extends_callee or _start(instruction) == _start(call):
             names.append(name)
     # Before Python 3.13, reading a function's `f_locals` keeps all their values alive until it
-    # returns, so we spare ordinary sends. An executor calls `pickle.dump` as `function(*args)`.
+    # returns, so we spare calls that have no argument for a file, such as `pickler.dump(value)`.
     is_function = code.co_flags & inspect.CO_OPTIMIZED
-    if not is_function or call.opname == "CALL_FUNCTION_EX":
+    if not is_function or call.opname == "CALL_FUNCTION_EX" or (call.arg or 0) > 1:
         return names
-    return [name for name in names if name.is_global or "dump" in (name.variable, *name.attributes)]
+    return [name for name in names if name.is_global or name.variable == "dump"]
 
 
 def _name_after(instruction: dis.Instruction, previous: _Name | None) -> _Name | None:

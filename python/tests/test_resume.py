@@ -617,6 +617,14 @@ def test_a_variable_for_snapshots_that_a_job_would_not_take_is_refused(tmp_path,
     with pytest.raises(ValueError, match=f"{variable}.*unset it"):
         mcomp.scratch(resume=tmp_path / "saved")
     assert not list(tmp_path.iterdir())
+    mcomp.scratch(1, "1MiB").close()
+
+
+def test_a_job_accepts_a_variable_that_turns_periodic_snapshots_off(tmp_path, monkeypatch):
+    monkeypatch.setenv("MCOMP_SNAPSHOT_EVERY", "off")
+    with mcomp.scratch(1, "1MiB", resume=tmp_path):
+        mcomp.put("state", 7)
+    assert len(list(tmp_path.glob("*.mcs"))) == 1
 
 
 def test_a_worker_that_expects_a_backup_does_not_wait_for_it(tmp_path):

@@ -261,8 +261,11 @@ impl Snapshots {
 
 /// Fails if the user has asked for snapshots that the cluster wouldn't take, or wouldn't find.
 fn refuse_unsupported(options: &ScratchOptions) -> Result<(), Error> {
+    // Without a folder, no snapshot is kept anyway.
+    let has_folder = options.snapshots.is_some() || options.resume.is_some();
     for (name, alternative) in UNSUPPORTED_VARIABLES {
-        if let Some(value) = env::var_os(name).filter(|value| !value.is_empty()) {
+        let value = env::var_os(name).filter(|value| !value.is_empty() && value != "off");
+        if has_folder && let Some(value) = value {
             return Err(Error::Usage(format!(
                 "${name} is {value:?}, but it has no effect on a scratch cluster: unset it, and \
                  {alternative}"

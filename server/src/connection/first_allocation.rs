@@ -11,8 +11,8 @@
 //!
 //! The metadata doesn't record whether there ever was an allocation, so servers go by the log
 //! entries that they have applied since their start. If the table is empty and all of them restart
-//! from a compacted log, as after a change of the cluster's size, they check again. That can only
-//! refuse an allocation.
+//! from a compacted log, as after a change of the cluster's size, they check again. So does a
+//! new cluster that has loaded a snapshot without allocations. That can only refuse an allocation.
 
 use std::ops::Range;
 use std::thread;

@@ -38,17 +38,24 @@ impl PeerOrigin {
 
     /// Returns the origin of the TCP connection from `peer` that we have accepted at `local`.
     pub(crate) fn of_tcp(local: SocketAddr, peer: SocketAddr) -> PeerOrigin {
+        PeerOrigin::with_user(local, peer).0
+    }
+
+    /// Like [`PeerOrigin::of_tcp`], but also returns a local peer's user if the kernel names it.
+    fn with_user(local: SocketAddr, peer: SocketAddr) -> (PeerOrigin, Option<u32>) {
         let address = PeerOrigin::address(peer.ip());
         if !is_same_machine(local, peer) {
-            return address;
+            return (address, None);
         }
-        match quick_peer_user(local, peer) {
+        let user = quick_peer_user(local, peer);
+        let origin = match user {
             Some(user) if is_own_user_or_root(user) => address,
             Some(user) => PeerOrigin::User(user),
             // We can't even look up our own end, as in a sandbox, so we only have the address.
             None if quick_peer_user(peer, local).is_none() => address,
             None => PeerOrigin::User(UNKNOWN_USER),
-        }
+        };
+        (origin, user)
     }
 }
 
@@ -66,13 +73,20 @@ impl Stream {
     /// Returns the network address or local user that this connection comes from. Fails if the peer
     /// has already disconnected.
     pub fn origin(&self) -> io::Result<PeerOrigin> {
+        self.handle().identify_peer()
+    }
+
+    /// Like [`Stream::origin`], but remembers a TCP peer's user, which spares the handshake a
+    /// second lookup.
+    pub(crate) fn identify_peer(&mut self) -> io::Result<PeerOrigin> {
         let Some((local, peer)) = self.addresses()? else {
             return Ok(PeerOrigin::User(PeerProcess::of(self)?.user));
         };
-        let origin = PeerOrigin::of_tcp(local, peer);
+        let (origin, user) = PeerOrigin::with_user(local, peer);
         // A reset removes both ends from the kernel's table, which looks like a sandbox. This call
         // fails if the peer has sent one in the meantime.
         self.peer_addr()?;
+        self.peer_user = user;
         Ok(origin)
     }
 }

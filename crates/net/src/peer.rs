@@ -130,6 +130,9 @@ fn may_be_unmapped(user: u32) -> bool {
 /// Fails if the kernel can't tell us, for example because the peer has already closed the
 /// connection.
 fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
+    if stream.peer_user.is_some() {
+        return Ok(stream.peer_user);
+    }
     let Some((local, peer)) = stream.addresses()? else {
         return Ok(Some(PeerProcess::of(stream)?.user));
     };

@@ -65,6 +65,8 @@ pub struct Stream {
     /// Set while the connection is encrypted.
     tls: Option<Box<TlsSession>>,
     peer_role: Option<Role>,
+    /// The user of a local TCP peer, if the accept loop has already found it.
+    pub(crate) peer_user: Option<u32>,
 }
 
 impl From<TcpStream> for Stream {
@@ -86,6 +88,7 @@ impl Stream {
             is_unix: false,
             tls: None,
             peer_role: None,
+            peer_user: None,
         }
     }
 

@@ -144,9 +144,9 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    fn admit(&mut self, stream: Stream) {
+    fn admit(&mut self, mut stream: Stream) {
         // This fails if the peer has already disconnected, so there is nobody to reply to.
-        let Ok(origin) = stream.origin() else {
+        let Ok(origin) = stream.identify_peer() else {
             return self.note_unused();
         };
         let socket = stream.handle();

@@ -152,6 +152,7 @@ fn opening_a_name_does_not_zero_its_memory_again() {
     ] {
         let cluster = setup.start_servers();
         cluster.wait_until_serving();
+        cluster.allocate_and_free();
         cluster.client().fill(0, 8 << 20, 7).expect("all are there");
         let own = |place: u64| {
             let client = cluster.client();

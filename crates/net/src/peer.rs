@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
+use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use crate::socket::local::is_same_machine;
@@ -68,6 +69,19 @@ impl PeerProcess {
 pub(crate) struct UserDenied {
     owner: u32,
     peer: UntrustedPeer,
+}
+
+impl UserDenied {
+    /// Whether we only lacked a file descriptor for asking the kernel, so that a retry can succeed.
+    pub(crate) fn is_out_of_files(&self) -> bool {
+        let UntrustedPeer::UnknownUser(error) = &self.peer else {
+            return false;
+        };
+        matches!(
+            Errno::from_io_error(error),
+            Some(Errno::MFILE | Errno::NFILE)
+        )
+    }
 }
 
 /// Why we don't trust an unauthenticated peer. In the messages, "this process" means the peer.

@@ -4,7 +4,7 @@
 use mcomp_wire::control::{self, Hello, features};
 use mcomp_wire::{Kind, Status};
 
-use crate::accept::rejections::{Rejection, RejectionCause};
+use crate::accept::rejections::{AcceptError, Rejection, RejectionCause};
 use crate::frame::{ReceiveBuffer, ReceivedFrame};
 use crate::peer::check_user_without_secret;
 use crate::stream::Stream;
@@ -37,8 +37,15 @@ pub fn admit(
             );
             return Err(Rejection::denied(RejectionCause::WrongKey, message));
         }
-        None => check_user_without_secret(stream)
-            .map_err(|error| Rejection::denied(RejectionCause::NoKey, error.to_string()))?,
+        None => match check_user_without_secret(stream) {
+            Ok(()) => {}
+            Err(denied) if denied.is_out_of_files() => {
+                return Err(Rejection::busy(&AcceptError::OpenFiles));
+            }
+            Err(denied) => {
+                return Err(Rejection::denied(RejectionCause::NoKey, denied.to_string()));
+            }
+        },
     }
     // These bytes were encrypted, but we might read the rest of their frame from the bare socket,
     // and would then take ciphertext for data.

@@ -71,6 +71,14 @@ impl Rejection {
         }
     }
 
+    /// Creates a rejection with status BUSY, for a shortage that the handshake has run into.
+    pub(crate) fn busy(why: &AcceptError) -> Rejection {
+        Rejection {
+            cause: Some(why.cause()),
+            ..Rejection::new(Status::Busy, why.to_string())
+        }
+    }
+
     /// Creates the rejection for an invalid frame.
     pub fn of_frame(error: &FrameError) -> Rejection {
         let cause = (error.status() == Status::Malformed).then_some(RejectionCause::BadFrame);

@@ -19,7 +19,7 @@ pub enum RequestError {
     /// Nothing was saved.
     #[error(
         "this scratch cluster has no snapshot folder, so it would delete the file when it ends: \
-         start it with resume= (--resume). For a file that you read or copy before then, ask for a \
+         start it with resume= (--resume). If you only want a consistent read, ask for a \
          temporary snapshot, as with temporary=True (--temporary)"
     )]
     NoFolder,

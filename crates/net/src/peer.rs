@@ -64,7 +64,8 @@ impl PeerProcess {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "without a secret, the cluster serves only its owner (user {owner}) and root, but {peer}: run \
-     it as that user, or give the cluster a secret with `mcomp secret create`"
+     it as that user, or give the cluster a secret with `mcomp secret create`, and this user a key \
+     from `mcomp secret export --role client`"
 )]
 pub(crate) struct UserDenied {
     owner: u32,

@@ -105,7 +105,8 @@ def check_is_not_saved(name: str, copy: str) -> picklers.Purpose:
 def check_array_is_not_saved(name: str) -> None:
     """Like `check_is_not_saved`, for an array. Also warns if `joblib.Memory` is storing it."""
     copy = "a copy such as a[...], or the compute() of an xarray or Dask object"
-    if check_is_not_saved(name, copy) == "cache":
+    tensor = "torch.from_numpy(a.read(...))"
+    if check_is_not_saved(name, f"{copy}, or for torch.load, {tensor}") == "cache":
         message = (
             f"only a reference to {name!r} is being cached, which is useless once that array is "
             f"gone: to cache its values, return {copy}"

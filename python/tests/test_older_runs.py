@@ -174,21 +174,47 @@ def test_after_a_look_a_jobs_periodic_snapshots_go_on(tmp_path):
         assert resumed_step(tmp_path) == 2
 
 
-@pytest.mark.parametrize("is_overtaken", [False, True])
-def test_a_look_at_an_incremental_snapshot_saves_nothing(tmp_path, is_overtaken):
+@pytest.mark.parametrize("job_saves_meanwhile", [False, True])
+def test_a_look_at_an_incremental_snapshot_saves_nothing(tmp_path, job_saves_meanwhile):
     checkpoint = "step[0] += 1; mcomp.snapshot(keep=1, incremental=True)"
     with without_lock(tmp_path) as job:
         job.do(checkpoint)
         job.do(checkpoint)
         with mcomp.scratch(1, "4MiB", resume=tmp_path, every=0.1) as look:
             assert "-incr-" in look.resumed
-            if is_overtaken:
+            if job_saves_meanwhile:
                 job.do(checkpoint)
             name = look.name
         assert not list(tmp_path.glob(f"{name}*"))
         job.do("step[0] = 7")
         job.finish()
     assert resumed_step(tmp_path) == 7
+
+
+def test_a_look_after_the_early_save_of_a_job_that_goes_on_saves_nothing(tmp_path):
+    with without_lock(tmp_path) as job:
+        job.do("import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)")
+        for _ in range(2):
+            job.do("step[0] += 1; mcomp.snapshot(keep=1, incremental=True)")
+        job.do("step[0] = 3")
+        (controller,) = psutil.Process(job.process.pid).children()
+        controller.terminate()
+        wait_until(lambda: 3 in saved_steps(tmp_path))
+        assert resumed_step(tmp_path) == 2
+        job.do("step[0] = 7; mcomp.snapshot()")
+        job.finish()
+    assert resumed_step(tmp_path) == 7
+
+
+def test_a_resume_from_a_named_file_rolls_a_running_job_back_but_opening_it_does_not(tmp_path):
+    with without_lock(tmp_path) as job:
+        job.do("step[0] = 1; mcomp.snapshot()")
+        (first,) = tmp_path.glob("*.mcs")
+        assert mcomp.open_snapshot(first)["step"][0] == 1
+        assert not job.do("step[0] = 2; mcomp.snapshot()")
+        assert resumed_step(first) == 1
+        assert "superseded" in job.do("step[0] = 3; mcomp.snapshot()")
+    assert resumed_step(tmp_path) == 1
 
 
 def test_a_look_before_the_jobs_first_snapshot_undoes_nothing(tmp_path):

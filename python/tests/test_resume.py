@@ -288,13 +288,17 @@ def test_any_change_is_saved(folder, change):
     assert set(files_in(folder)) - before
 
 
-def test_a_finished_job_leaves_a_complete_file_even_if_it_has_changed_nothing(tmp_path):
+def test_only_a_resume_by_name_turns_an_unchanged_chain_into_a_complete_file(tmp_path):
     with contextlib.suppress(KeyError), mcomp.scratch(1, "1MiB", resume=tmp_path):
         mcomp.put("state", {"step": 1})
         command("snapshot", "create", "--keep=1")
-        assert "-incr-" in command("snapshot", "create", "--incremental")
+        newest = command("snapshot", "create", "--incremental").strip()
+        assert "-incr-" in newest
         raise KeyError
+    before = files_in(tmp_path)
     job(resume=tmp_path)
+    assert files_in(tmp_path) == before
+    job(resume=newest)
     assert (1, "finished") in contents(tmp_path)
 
 

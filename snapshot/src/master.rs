@@ -513,8 +513,10 @@ impl SnapshotAttempt<'_> {
         let SnapshotRequest::Job(occasion, Some(baseline)) = self.request else {
             return None;
         };
-        let loaded = (&baseline, records?.ancestors.first()?);
-        let chain = find_unchanged(&self.config, loaded, cut, table?, folder, occasion).ok()??;
+        let config = &self.config;
+        let loaded = records?.ancestors.first()?;
+        let found = find_unchanged(config, &baseline, loaded, cut, table?, folder, occasion);
+        let chain = found.ok()??;
         Some(SnapshotCreated {
             // This tells the controller that its baseline still holds, even if another run has
             // replaced that file.

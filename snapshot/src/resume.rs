@@ -328,7 +328,8 @@ impl Resume {
         {
             tracing::warn!(%error, "old snapshots could not be removed");
         }
-        // Only a new file can record that a named snapshot must stay.
+        // Naming a file rolls the work back to it, or settles a tie. Only a new file can record
+        // that, and that the named one must stay.
         let baseline = if self.is_named {
             None
         } else {

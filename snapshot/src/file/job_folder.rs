@@ -45,7 +45,7 @@ use super::folder::{VerifyFn, remove_children_first};
 use super::retention::{History, unreplaced};
 use super::{
     Chain, FileError, FileKeys, FileSummary, Folder, Meta, PruneScope, Pruned, Retention,
-    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey, SnapshotKind, Timing,
+    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey, Timing,
 };
 
 /// The file that holds the cluster name of the run that has taken the folder, and a newline.
@@ -144,12 +144,11 @@ impl<'a> Candidates<'a> {
 /// nothing since it loaded the snapshot at `loaded`. That is the same snapshot, or a descendant of
 /// it that another run has saved meanwhile. A new file would make that run's results stale.
 ///
-/// A job that `has_finished` must leave a file that can be copied on its own. We waive that unless
-/// the earlier run has saved for its exit, because it might still be going.
+/// So we don't even replace an incremental file with a full one. No file proves that its run has
+/// ended: a job that handles SIGTERM goes on after it was saved as interrupted.
 pub(crate) fn substitute_for<'a>(
     cluster: &str,
     loaded: &Position,
-    has_finished: bool,
     oldest_first: &'a [SnapshotEntry],
 ) -> Option<&'a Path> {
     let Candidates {
@@ -162,13 +161,7 @@ pub(crate) fn substitute_for<'a>(
     };
     let mut newest_first = superseded.iter().rev().chain(regular.last());
     let (path, meta) = newest_first.find(|(_, meta)| includes_loaded(meta))?;
-    let is_for_exit = |kind| matches!(kind, SnapshotKind::Interrupted | SnapshotKind::MidStep);
-    let last_of_run = metas_of(oldest_first).rfind(|last| last.cluster_id == meta.cluster_id)?;
-    let needs_copy = has_finished
-        && meta.position() == *loaded
-        && !meta.is_full()
-        && is_for_exit(last_of_run.kind);
-    (meta.cluster != cluster && !needs_copy).then_some(path)
+    (meta.cluster != cluster).then_some(path)
 }
 
 /// Returns the timing of the snapshot that the cluster with this ID is about to add to a folder, as
@@ -206,7 +199,7 @@ pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotE
 pub(crate) fn is_stale(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
     match meta.timing {
         Timing::InTime => false,
-        Timing::Late => is_overtaken(meta, folder),
+        Timing::Late => has_rival(meta, folder),
         Timing::Superseded => {
             newest_regular_work(folder).is_some_and(|work| !descends(meta, work, folder))
         }
@@ -214,7 +207,7 @@ pub(crate) fn is_stale(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
 }
 
 /// Whether another run has saved since the `late` snapshot began, without having resumed from it.
-fn is_overtaken(late: &Meta, folder: &[SnapshotEntry]) -> bool {
+fn has_rival(late: &Meta, folder: &[SnapshotEntry]) -> bool {
     let mut of_other_runs =
         unsuperseded(folder).filter(|other| other.cluster_id != late.cluster_id);
     let has_successor = has_descendant(late, unsuperseded(folder));
@@ -319,8 +312,8 @@ pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -
 /// prunes on that cluster's behalf, in case it was killed before it could. It differs from the
 /// cluster that wrote `resumed` if later runs have saved only mid-step snapshots.
 ///
-/// Returns `None` if that cluster's last file is stale, because it then replaces nothing. So we do
-/// if it is superseded, because that cluster is probably still running, and prunes by itself.
+/// Returns `None` if that cluster's last file is stale or superseded. A stale file replaces
+/// nothing, and the cluster of a superseded one is probably still running, and prunes by itself.
 pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> Option<u64> {
     let mut metas = oldest_first.iter().filter_map(SnapshotEntry::complete_meta);
     let newest = metas.rfind(|meta| meta.work.branch == resumed.work.branch);

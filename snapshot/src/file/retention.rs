@@ -176,7 +176,7 @@ impl Retention {
     /// - those with too few successors in their series, counting copies of a snapshot once;
     /// - those that belong to no series;
     /// - the newest snapshot of a finished job;
-    /// - the newest snapshot that isn't superseded, by descending from which the later ones count;
+    /// - the newest snapshot that isn't superseded, because superseded ones are judged against it;
     /// - the newest snapshot with an allocation table;
     /// - the newest snapshot without poisoned blocks, and the newest one that also has an
     ///   allocation table.

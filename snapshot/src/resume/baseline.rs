@@ -39,7 +39,8 @@ pub(super) fn take(config: &Config, cluster: &Cluster, loaded: Uuid) -> Option<B
 /// the allocation `table` at `cut` still equal the baseline's snapshot, which is at `loaded`.
 pub(crate) fn find_unchanged(
     config: &Config,
-    (baseline, loaded): (&Baseline, &Position),
+    baseline: &Baseline,
+    loaded: &Position,
     cut: &CutCoordinator,
     table: &[SavedAllocation],
     folder: &Folder,
@@ -49,8 +50,7 @@ pub(crate) fn find_unchanged(
         return Ok(None);
     }
     let entries = folder.list()?;
-    let has_finished = occasion == Occasion::Finished;
-    let Some(path) = substitute_for(config.name(), loaded, has_finished, &entries) else {
+    let Some(path) = substitute_for(config.name(), loaded, &entries) else {
         return Ok(None);
     };
     let chain = Chain::open(path)?;

@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::file::fixture::full;
-use crate::file::{FilePart, Lineage, SnapshotKind, SnapshotState};
+use crate::file::{FilePart, Lineage, Parent, SnapshotKind, SnapshotState};
 
 const HISTORIES: u64 = 300;
 const JOBS: u64 = 40;
@@ -43,7 +43,8 @@ enum Mutant {
     StaleSavePrunes,
     SupersededSaveNeverPrunes,
     SupersededSavePrunesAll,
-    LookSavesIfOvertaken,
+    LookSavesAfterJob,
+    LookTakesEarlySaveForExit,
     BlankLooksLikeWork,
 }
 
@@ -347,11 +348,28 @@ impl World {
         let loaded = job.last.map(|number| self.meta(number).position());
         self.run_survivors()?;
         let before = self.choice()?;
-        let is_overtaken = before != Choice::Load(job.last);
-        let is_saved = loaded.is_some_and(|loaded| {
-            substitute_for(&job.meta.cluster, &loaded, true, &self.entries()).is_some()
+        let has_job_saved = before != Choice::Load(job.last);
+        // An incremental file is no reason to save either.
+        let mut entries = self.entries();
+        for meta in entries.iter_mut().flat_map(|entry| &mut entry.meta) {
+            meta.parent = Some(Parent {
+                cut: Uuid::nil(),
+                epoch: 0,
+            });
+        }
+        let is_saved = loaded
+            .is_some_and(|loaded| substitute_for(&job.meta.cluster, &loaded, &entries).is_some());
+        let is_early_save = job.last.is_some_and(|number| {
+            let Truth { kind, run, .. } = self.truths[number];
+            let is_running = self.survivors.iter().any(|job| job.meta.cluster_id == run);
+            kind == SnapshotKind::Interrupted && is_running
         });
-        if !is_saved || (is_overtaken && self.mutant == Some(Mutant::LookSavesIfOvertaken)) {
+        let saves_anyway = match self.mutant {
+            Some(Mutant::LookSavesAfterJob) => has_job_saved,
+            Some(Mutant::LookTakesEarlySaveForExit) => is_early_save,
+            _ => false,
+        };
+        if !is_saved || saves_anyway {
             self.save(&mut job, SnapshotKind::Finished, SnapshotKind::Finished);
         }
         let has_nothing_to_undo = before == Choice::Load(None);
@@ -364,7 +382,7 @@ impl World {
     /// Lets some survivors save, by the rules of the master.
     fn run_survivors(&mut self) -> Verdict {
         for mut job in std::mem::take(&mut self.survivors) {
-            let kind = match self.rng.u32(..8) {
+            let kind = match self.rng.u32(..9) {
                 0 => SnapshotKind::Finished,
                 keep @ 1..=2 => SnapshotKind::Rotating(NonZeroU32::new(keep).unwrap()),
                 3..=5 if job.is_periodic => SnapshotKind::Scheduled,
@@ -373,6 +391,8 @@ impl World {
                     self.orphans.push(Orphan { job, true_kind });
                     continue;
                 }
+                // The job handles SIGTERM, and goes on after the early save.
+                7 => self.kind_at_interruption(&job),
                 _ => {
                     self.survivors.push(job);
                     continue;
@@ -708,10 +728,12 @@ fn each_mutant_is_detected() {
         (Mutant::StaleSavePrunes, "deletes saved work"),
         (Mutant::SupersededSaveNeverPrunes, "fills the disk"),
         (Mutant::SupersededSavePrunesAll, "deletes saved work"),
-        (Mutant::LookSavesIfOvertaken, "a look undoes work"),
+        (Mutant::LookSavesAfterJob, "a look undoes work"),
+        (Mutant::LookTakesEarlySaveForExit, "a look undoes work"),
         (Mutant::BlankLooksLikeWork, "resumes from the wrong file"),
     ] {
-        let is_found = (0..HISTORIES).any(|seed| run(seed, Some(mutant)) == Err(expected));
+        // Some mutants need a rare history.
+        let is_found = (0..10 * HISTORIES).any(|seed| run(seed, Some(mutant)) == Err(expected));
         assert!(is_found, "{mutant:?}");
     }
 }

@@ -108,6 +108,7 @@ pub use reader::SnapshotFile;
 pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;
 pub use retention::{PruneScope, newest_lost};
+pub(crate) use source::Ownership;
 pub(crate) use summary::FileSummary;
 pub use temp::Leftovers;
 pub(crate) use verify::{SpanBuffers, SpanReader};

@@ -25,6 +25,7 @@ use crate::peer_folder::{folder_of_peer, local_folder};
 use crate::requests::snapshotter_status;
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{SnapshotPath, has_store_credentials, is_in_object_store, is_outage};
+use crate::trust::check_writer;
 
 /// Maximum number of times a command runs the search. We start over if a file disappears after
 /// being listed, since pruning may have removed it in favor of a newer snapshot.
@@ -324,6 +325,7 @@ impl<'a> Search<'a> {
                 .as_ref()
                 .expect("a place with entries was opened");
             verify(
+                self.config,
                 folder,
                 entry,
                 self.keys.as_ref(),
@@ -439,7 +441,9 @@ impl<'a> Search<'a> {
             NoChoice::Rivals { own, earlier } => SnapshotError::NeedsChoice {
                 reason: format!(
                     "this cluster has saved {}, but it doesn't descend from an earlier cluster \
-                     with this name, which has saved {}: restore one of them by its name",
+                     with this name, which has saved {}: restore one of them by its name. If you \
+                     keep this cluster's data, also move the earlier cluster's files out of the \
+                     snapshot folders and the backup, or you will be asked again",
                     own.display(),
                     earlier.display()
                 ),
@@ -505,9 +509,10 @@ fn is_file_gone(reason: &NoChoice) -> bool {
     )
 }
 
-/// Opens a listed file, checks that it is still the same snapshot, and verifies its signature and
+/// Opens a listed file, checks that it is still the same snapshot, and verifies its origin and
 /// every chunk.
 fn verify(
+    config: &Config,
     folder: &Folder,
     entry: &SnapshotEntry,
     keys: Option<&FileKeys>,
@@ -520,6 +525,7 @@ fn verify(
         let source = std::io::Error::other("it has changed since it was listed");
         return Err(io_error("read", &entry.path)(source));
     }
+    check_writer(Some(config), &file, keys, unsigned)?;
     authenticate(&file, keys, unsigned)?;
     file.verify(progress)?;
     Ok(file)

@@ -1,8 +1,8 @@
 //! Remote access to another snapshot process's folder, so that a snapshot can be restored from any
 //! machine.
 //!
-//! The peer sends only file names and raw bytes. We verify them like any local file, so the only
-//! thing we have to trust is that its listing is complete.
+//! The peer sends only file names and raw bytes. We verify them like any local file, so with a
+//! secret, the only thing we have to trust is that its listing is complete.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use mcomp_wire::{Kind, Role, Status, limits};
 use parking_lot::Mutex;
 
 use crate::file::{Dir, FileError, Folder, PeerFolder};
+use crate::trust::other_writer;
 
 /// Returns a handle to the folder of server `id`'s snapshot process. It connects only when first
 /// used.
@@ -54,7 +55,7 @@ pub(crate) fn names_reply(config: &Config) -> Result<Vec<u8>, Rejection> {
 }
 
 /// Handles a SNAPSHOT_READ request. The reply body is the file's size followed by the requested
-/// bytes.
+/// bytes. The peer can't see who owns the file, so we check that if no signature can vouch for it.
 pub(crate) fn read_reply(config: &Config, request: &SnapshotRead) -> Result<Vec<u8>, Rejection> {
     let SnapshotRead { name, offset, len } = request;
     if *len as usize > limits::MAX_PAYLOAD {
@@ -66,7 +67,20 @@ pub(crate) fn read_reply(config: &Config, request: &SnapshotRead) -> Result<Vec<
     }
     let read = Folder::open(&config.snapshot().dir)
         .and_then(|folder| folder.read(name, *offset, *len as usize));
-    let (file_bytes, bytes) = read.map_err(rejection)?;
+    let (file_bytes, ownership, bytes) = read.map_err(rejection)?;
+    let path = config.snapshot().dir.join(name);
+    let is_unsigned = config.secret_file().is_none() && config.snapshot().key_file.is_none();
+    if is_unsigned
+        && let Some(ownership) = ownership
+        && let Some(writer) = other_writer(Some(config), &path, ownership)
+    {
+        let message = format!(
+            "{} might be forged, because {writer}: move it out of the folder, or give it to the \
+             folder's owner if you trust it",
+            path.display()
+        );
+        return Err(Rejection::new(Status::Denied, message));
+    }
     Ok([&file_bytes.to_le_bytes()[..], &bytes].concat())
 }
 

@@ -1,10 +1,12 @@
-//! Decides whether to believe a snapshot file that the user has named.
+//! Decides whether to believe a snapshot file.
 //!
 //! If we have a key, the signature decides. But whoever can replace a file can also delete the key
 //! next to it, so without a key we accept only files that no other user can have written.
 
+use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
@@ -14,7 +16,8 @@ use mcomp_net::own_user;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::file::{
-    Chain, FileError, FileKeys, Mac, SNAPSHOT_KEY_NAME, SnapshotFile, SnapshotKey, Unsigned,
+    Chain, FileError, FileKeys, Mac, Ownership, SNAPSHOT_KEY_NAME, SnapshotFile, SnapshotKey,
+    Unsigned,
 };
 
 const ROOT: u32 = 0;
@@ -86,27 +89,43 @@ pub fn check_origin(
     // This comes first even if we have keys, so that the user learns of the other writer before
     // deciding to accept the file.
     for file in chain.files() {
-        let mac = file.mac(keys);
-        if unsigned == Unsigned::Reject
-            && !matches!(mac, Mac::Valid | Mac::Wrong)
-            && let Some(writer) = other_writer(config, file)
-        {
-            return Err(FileError::Unauthenticated {
-                path: file.path().to_owned(),
-                why: format!("{writer}, and no key of yours vouches for it ({mac})"),
-            });
-        }
+        check_writer(config, file, keys, unsigned)?;
     }
     chain.authenticate(keys, unsigned)
 }
 
-/// Explains why an untrusted user can have written `file`. Returns `None` if none can, and for a
-/// file in an object store, which the user's credentials guard.
-fn other_writer(config: Option<&Config>, file: &SnapshotFile) -> Option<String> {
-    let ownership = file.ownership()?;
+/// Fails if `file` has no valid signature and another user can have written it, unless `unsigned`
+/// is [`Unsigned::Accept`]. A file in an object store passes, because the user's credentials guard
+/// it. So does one that a snapshot process serves, which checks that itself.
+pub(crate) fn check_writer(
+    config: Option<&Config>,
+    file: &SnapshotFile,
+    keys: Option<&FileKeys>,
+    unsigned: Unsigned,
+) -> Result<(), FileError> {
+    let mac = file.mac(keys);
+    if unsigned == Unsigned::Reject
+        && !matches!(mac, Mac::Valid | Mac::Wrong)
+        && let Some(ownership) = file.ownership()
+        && let Some(writer) = other_writer(config, file.path(), ownership)
+    {
+        return Err(FileError::Unauthenticated {
+            path: file.path().to_owned(),
+            why: format!("{writer}, and no key of yours vouches for it ({mac})"),
+        });
+    }
+    Ok(())
+}
+
+/// Explains why an untrusted user can have written the file at `path`, or returns `None`.
+pub(crate) fn other_writer(
+    config: Option<&Config>,
+    path: &Path,
+    ownership: Ownership,
+) -> Option<String> {
     let owner = ownership.owner;
     let mode = ownership.mode;
-    if config.is_some_and(|config| is_from_cluster(config, file, owner)) {
+    if config.is_some_and(|config| is_from_cluster(config, path, owner)) {
         None
     } else if owner != own_user() && owner != ROOT {
         Some(format!("it belongs to user {owner}"))
@@ -117,14 +136,14 @@ fn other_writer(config: Option<&Config>, file: &SnapshotFile) -> Option<String> 
     }
 }
 
-/// Whether `file` is in the cluster's snapshot folder, and has the same `owner` as that folder.
-/// That might be a service account, or `nobody` if NFS squashes root.
-fn is_from_cluster(config: &Config, file: &SnapshotFile, owner: u32) -> bool {
-    let Ok(folder) = config.snapshot().dir.metadata() else {
+/// Whether `path` is in the cluster's snapshot folder or backup, and has the same `owner` as that
+/// folder. That might be a service account, or `nobody` if NFS squashes root.
+fn is_from_cluster(config: &Config, path: &Path, owner: u32) -> bool {
+    let Ok(parent) = path.with_file_name(".").metadata() else {
         return false;
     };
-    let Ok(parent) = file.path().with_file_name(".").metadata() else {
-        return false;
-    };
-    folder.uid() == owner && (folder.dev(), folder.ino()) == (parent.dev(), parent.ino())
+    let is_parent = |folder: Metadata| (folder.dev(), folder.ino()) == (parent.dev(), parent.ino());
+    let settings = config.snapshot();
+    let mut folders = std::iter::once(&settings.dir).chain(&settings.backup);
+    parent.uid() == owner && folders.any(|folder| folder.metadata().is_ok_and(is_parent))
 }

@@ -17,7 +17,7 @@ use super::chain::{authenticate, is_snapshot_name};
 use super::dir::{IS_SYMLINK, not_a_file};
 use super::entry::sort_and_inherit;
 use super::reader::peek;
-use super::source::SnapshotSource;
+use super::source::{Ownership, SnapshotSource};
 use super::{
     Dir, FileError, FileKeys, FilePart, FileSummary, Leftovers, Meta, ProgressFn, PruneScope,
     Retention, SnapshotEntry, SnapshotFile, SnapshotState, Unsigned, temp,
@@ -140,13 +140,13 @@ impl Folder {
     }
 
     /// Reads up to `len` raw bytes at `offset` in a snapshot file, without validating them. Returns
-    /// the file's total size and the bytes.
+    /// the file's total size, its ownership and the bytes.
     pub(crate) fn read(
         &self,
         name: &str,
         offset: u64,
         len: usize,
-    ) -> Result<(u64, Vec<u8>), FileError> {
+    ) -> Result<(u64, Option<Ownership>, Vec<u8>), FileError> {
         if !is_snapshot_name(name) {
             return Err(FileError::NotFound {
                 name: format!("{name:?}"),
@@ -156,7 +156,7 @@ impl Folder {
         let source = SnapshotSource::open_in(&self.dir, name)?;
         let mut bytes = vec![0; source.file_bytes.saturating_sub(offset).min(len as u64) as usize];
         source.read(FilePart::File, offset, &mut bytes)?;
-        Ok((source.file_bytes, bytes))
+        Ok((source.file_bytes, source.ownership, bytes))
     }
 
     /// Asks the kernel to evict the file `name` from the page cache.

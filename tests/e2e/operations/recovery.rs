@@ -1,6 +1,7 @@
 //! A restore takes the newest snapshot of all places, and waits for those that do not reply.
 
 use std::fs;
+use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -14,7 +15,7 @@ use uuid::Uuid;
 use super::reboots::{reboot, setup, wait_for_restores};
 use super::signals::edit;
 use super::{random_bytes, text};
-use crate::harness::{Cluster, Setup, Target, wait_until};
+use crate::harness::{Cluster, Setup, Target, is_root_or_skip, wait_until};
 use crate::snapshots::disk_full::limit_file_size;
 
 /// The folder of a snapshot process that has a disk of its own.
@@ -526,6 +527,17 @@ fn the_snapshot_folder_leads_a_new_cluster_to_its_predecessor() {
     wait_for_restores(&cluster, 1);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"few");
 
+    assert!(
+        error.contains("move the earlier cluster's files"),
+        "{error}"
+    );
+    cluster.ok(&["restore", &own]);
+    cluster.exits(65, &["restore", "latest"]);
+    let hidden = cluster.dir.path().join("hidden");
+    fs::rename(&earlier, &hidden).expect("a file");
+    cluster.ok(&["restore", "latest"]);
+    fs::rename(&hidden, &earlier).expect("a file");
+
     // The cluster remembers its descent for longer than it remembers its own restores.
     cluster.ok(&["restore", &earlier]);
     assert!(!health(&cluster).contains(NOTE));
@@ -567,4 +579,31 @@ fn timed_a_snapshot_without_names_is_restored_only_by_its_name() {
         cluster.ok(&["restore", "latest"]);
         assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
     }
+}
+
+#[test]
+fn without_a_secret_another_users_snapshot_is_restored_only_on_request() {
+    const STRANGER: Option<u32> = Some(54321);
+    if !is_root_or_skip("only root can give a file to another user") {
+        return;
+    }
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start_servers();
+    start_on_own_disk(&mut cluster, 0);
+    cluster.wait_until_ready();
+    let file = save(&cluster, "one");
+    let copy = file.replace("/disk0/", "/backup/");
+    let assert_refused = |cluster: &Cluster, code| {
+        let error = text(cluster.exits(code, &["restore", "latest"]).stderr);
+        assert!(error.contains("belongs to user 54321"), "{error}");
+    };
+    chown(&file, STRANGER, None).expect("a file");
+    assert_refused(&cluster, 69);
+
+    fs::remove_file(&file).expect("a file");
+    chown(&copy, STRANGER, None).expect("a file");
+    assert_refused(&cluster, 77);
+    cluster.ok(&["restore", "latest", "--unsigned"]);
+    // This is how the folder of a service account looks to root.
+    chown(cluster.dir.path().join("backup"), STRANGER, None).expect("a folder");
+    cluster.ok(&["restore", "latest"]);
 }

@@ -259,7 +259,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "snapshot",
         "parallel s3 | file stats | allocation_table error | connect dataset deadline | \
-         cut_coordinator members peer_folder prefix_restore trust | backup gather requests \
+         trust | cut_coordinator members peer_folder prefix_restore | backup gather requests \
          restore | newest resume | master recovery | schedule | service | snapshotter",
     ),
     (

@@ -139,8 +139,8 @@ pub use file::SNAPSHOT_KEY_NAME;
 pub use newest::Newest;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    create, create_as, create_for_job, find_lost_majority, list, make_way, predecessor,
-    snapshotter_status,
+    create, create_as, create_for_job, create_scheduled, find_lost_majority, list, make_way,
+    predecessor, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use resume::{PassedOver, Resume, Resumed};

@@ -61,6 +61,21 @@ pub fn create_as(
     Ok(created)
 }
 
+/// Like [`create`], but takes the schedule's next snapshot, which is pruned like the others.
+///
+/// # Errors
+///
+/// The same as for [`create`].
+pub fn create_scheduled(
+    config: &Config,
+    progress: &mut dyn FnMut(SnapshotProgress),
+) -> Result<SnapshotCreated, SnapshotError> {
+    let request = SnapshotCreate::Scheduled;
+    let cancellation = Cancellation::default();
+    let (_, created) = request_snapshot(config, &request, &cancellation, progress, &mut drop)?;
+    Ok(created)
+}
+
 /// Takes a snapshot for a scratch cluster's controller. If the memory still matches
 /// `baseline`, this writes nothing, and returns the snapshot that the job has resumed from.
 ///

@@ -137,8 +137,8 @@ impl Restore {
     /// that the data fits into the cluster described by `config`. If the cluster has a secret,
     /// every file must be signed with it.
     ///
-    /// This works without any running server. `progress` receives the number of bytes read so far
-    /// and the total.
+    /// This works without any running server, unless the file might predate a server's removal.
+    /// `progress` receives the number of bytes read so far and the total.
     ///
     /// # Errors
     ///
@@ -217,7 +217,7 @@ impl Restore {
             macs,
         };
         let end = plan.non_zero_end.max(chain.poisoned_blocks().end());
-        if end > plan.target_bytes && !is_last_before_removal(config, meta) {
+        if end > plan.target_bytes && !is_last_before_removal(config, meta)? {
             return Err(SnapshotError::DoesNotFit {
                 end,
                 space: plan.target_bytes,
@@ -429,13 +429,13 @@ impl Installation<'_> {
 /// Whether a snapshot with more addresses than the cluster is still its recovery point. `mcomp
 /// member remove` has then taken it, and the servers have found that the unallocated bytes in the
 /// removed range were freed, or were told to discard them. We don't know that of an older snapshot.
-fn is_last_before_removal(config: &Config, meta: &Meta) -> bool {
+fn is_last_before_removal(config: &Config, meta: &Meta) -> Result<bool, SnapshotError> {
     if meta.cluster != config.name() || meta.k_bytes != config.k() {
-        return false;
+        return Ok(false);
     }
     let records = connect_for_restore(config, Role::Admin)
-        .and_then(|cluster| cluster.admin().snapshot_records());
-    records.is_ok_and(|records| records.recovery_point() == Some(meta.position()))
+        .and_then(|cluster| cluster.admin().snapshot_records())?;
+    Ok(records.recovery_point() == Some(meta.position()))
 }
 
 /// Builds the error for a restore that failed after it had become irreversible, so that the memory

@@ -7,6 +7,7 @@ mod after_change;
 mod ls;
 mod new_host;
 mod recover;
+mod recovery_point;
 mod remove;
 mod replace;
 mod upgrade;

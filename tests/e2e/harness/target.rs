@@ -147,19 +147,21 @@ impl Target {
     }
 
     /// Moves the server here, and returns the result. On a loaded machine, the source may cancel an
-    /// attempt.
+    /// attempt, and a pager may be too late for the snapshot after the master's move.
     pub(crate) fn take_over(&self, cluster: &Cluster) -> Value {
         let attempt = || {
             self.replace(cluster, &["--json", "--timeout", "30s"])
                 .output()
                 .expect("mcomp runs")
         };
-        let is_cancelled =
-            |output: &Output| String::from_utf8_lossy(&output.stdout).contains("given_up");
+        let is_too_slow = |output: &Output| {
+            let reply = String::from_utf8_lossy(&output.stdout);
+            reply.contains("given_up") || reply.contains("has not returned mapped")
+        };
         let output = std::iter::repeat_with(attempt)
             .take(5)
-            .find(|output| !is_cancelled(output));
-        let output = output.expect("an attempt that is not cancelled");
+            .find(|output| !is_too_slow(output));
+        let output = output.expect("an attempt that is in time");
         assert!(output.status.success(), "{output:?}");
         serde_json::from_slice(&output.stdout).expect("JSON")
     }

@@ -3,13 +3,14 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use mcomp_snapshot::file::SnapshotFile;
 use rustix::process::Signal;
 
 use super::{UNSUPERVISED, random_bytes, text, wait_for_log, while_clients_write};
-use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
+use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, Target, lines_of, wait_until};
 use crate::membership::zones::set_zones;
 
 const K: u64 = 128 << 10;
@@ -262,6 +263,8 @@ fn memory_comes_back_after_a_removal() {
         if is_dead {
             cluster.kill_server(2);
             cluster.ok(&["member", "remove", "2", "--discard"]);
+            let notes = text(cluster.exits(0, &["member", "remove", "2"]).stderr);
+            assert!(!notes.contains("saved"), "{notes}");
         } else {
             cluster.kill_snapshotter(1);
             let error = text(cluster.exits(69, &["member", "remove", "2"]).stderr);
@@ -279,4 +282,62 @@ fn memory_comes_back_after_a_removal() {
             assert_eq!(cluster.ok(&["read", "kept", "3"]), b"new");
         }
     }
+}
+
+/// Returns the path of the snapshot that a `member` command has saved.
+fn saved_by(output: Output) -> String {
+    let notes = text(output.stderr);
+    let (_, rest) = notes.split_once("saved ").expect("a snapshot");
+    rest.lines().next().expect("a path").to_owned()
+}
+
+#[test]
+fn a_refused_removal_leaves_no_checkpoint() {
+    let cluster = setup(2, 1).start();
+    cluster.wait_until_ready();
+    cluster.ok(&["write", &K.to_string(), "used"]);
+    let saved = saved_by(cluster.exits(1, &["member", "remove", "1"]));
+    let file = SnapshotFile::open(Path::new(&saved)).expect("a snapshot");
+    assert!(file.meta().is_scheduled(), "nothing would prune it");
+}
+
+#[test]
+fn a_restore_does_not_guess_whether_the_snapshot_of_a_removal_fits() {
+    let mut cluster = setup(2, 1).start();
+    cluster.wait_until_ready();
+    cluster.ok(&["write", &K.to_string(), "gone"]);
+    let saved = saved_by(cluster.exits(0, &["member", "remove", "1", "--discard"]));
+    let restore = ["restore", &saved, "--dry-run"];
+    cluster.await_end_of_server(1);
+    cluster.ok(&restore);
+    cluster.ok(&["snapshot", "create"]);
+    cluster.exits(73, &restore);
+
+    // Now no server runs.
+    cluster.reset(setup(1, 1));
+    cluster.exits(69, &[&["--timeout", "200ms"], &restore[..]].concat());
+}
+
+/// The target has a snapshot folder of its own, and the old machine is switched off.
+#[test]
+fn memory_comes_back_after_the_master_has_moved() {
+    let mut cluster = setup(2, 1).start();
+    let Some(mut target) = Target::new(&cluster, 0) else {
+        return;
+    };
+    cluster.wait_until_ready();
+    cluster.ok(&["write", "0", "old"]);
+    cluster.ok(&["snapshot", "create"]);
+    cluster.ok(&["write", "0", "new"]);
+    target.start();
+    target.start_snapshotter();
+    target.take_over(&cluster);
+    cluster.kill_snapshotter(0);
+    cluster.kill_server(0);
+    fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
+    reboot(&mut cluster, &[1]);
+    wait_until("the new master has restored", || {
+        cluster.run(&["read", &K.to_string(), "1"]).status.success()
+    });
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
 }

@@ -16,6 +16,7 @@ use mcomp_config::{Config, format_size};
 use serde_json::json;
 
 use super::add::members_of;
+use super::recovery_point::{save, takes_snapshots};
 use super::{
     POLL_INTERVAL, StallTimer, check_serving, connect, problem_of, rebuilt_fraction, state,
 };
@@ -37,7 +38,9 @@ pub(super) fn remove(
         .unwrap_or(report.shape.servers() - 1);
     let mut in_time = true;
     let mut needs_snapshot = takes_snapshots(&config, &cluster)?;
-    if !is_removed(&report, id) {
+    if is_removed(&report, id) {
+        needs_snapshot = needs_snapshot && may_lack_snapshot(&config, &cluster, &report)?;
+    } else {
         if id + 1 == report.shape.servers() && id >= config.replicas() {
             check_servers(&cluster, &report, config.replicas(), discard)?;
             let is_readable =
@@ -121,31 +124,23 @@ pub(super) fn remove(
     Ok(if in_time { Exit::DONE } else { Exit::NEGATIVE })
 }
 
-/// Whether the cluster is set up for snapshots, or has been given one by hand.
-fn takes_snapshots(config: &Config, cluster: &Cluster) -> Result<bool, Error> {
-    if config.servers().iter().all(|one| one.snapshot.is_none()) {
+/// Whether a removal that has already happened might still lack its snapshot. It then had to save
+/// afterwards, which is only so without replicas, and nobody has saved since the list changed.
+fn may_lack_snapshot(
+    config: &Config,
+    cluster: &Cluster,
+    report: &MembersReport,
+) -> Result<bool, Error> {
+    if config.replicas() > 1 {
         return Ok(false);
     }
-    let settings = config.snapshot();
-    Ok(settings.needs_processes()
-        || settings.restore_on_loss
-        || cluster.admin().snapshot_records()?.newest.is_some())
+    let newest = cluster.admin().snapshot_records()?.newest;
+    Ok(newest.is_none_or(|made| made.position.log_index < report.position.index))
 }
 
 fn has_allocations(cluster: &Cluster, id: u32, k: u64) -> Result<bool, Error> {
     let allocations = cluster.allocations_and_children()?;
     Ok(allocations.iter().any(|one| one.servers(k).contains(&id)))
-}
-
-fn save(globals: &Globals, config: &Config) -> anyhow::Result<()> {
-    let mut bar = progress::bar("Saving", globals);
-    let is_incremental = true;
-    let created = mcomp_snapshot::create(config, is_incremental, &mut |progress| {
-        bar(progress.done, progress.total);
-    })?;
-    drop(bar);
-    globals.note(format_args!("saved {}", created.path));
-    Ok(())
 }
 
 fn is_removed(report: &MembersReport, id: u32) -> bool {

@@ -4,11 +4,15 @@
 //! The command only announces the move in the Raft log and then watches its progress. The servers
 //! do the work, so the move completes even if the command is killed. Ctrl-C (SIGINT) is the only
 //! signal that cancels it.
+//!
+//! The snapshot master leaves its files on the old machine. So unless they have a backup, we end by
+//! taking a new snapshot, from which the memory can come back after a reboot.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use mcomp_client::admin::ServerState;
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, Role};
@@ -20,6 +24,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use signal_hook::consts::SIGINT;
 
+use super::recovery_point::{save, takes_snapshots};
 use super::{
     POLL_INTERVAL, StallTimer, check_same_cluster, check_serving, connect, rebuilt_fraction, state,
 };
@@ -65,6 +70,16 @@ pub(super) fn replace(
     }
     let is_in_time = args.no_wait || watch.wait()?;
     drop(cancel_guard);
+    // A repeated command saves too, because the first might not have waited.
+    let is_cancelled = !watch.is_announced && report.target_address(id).is_some();
+    if is_in_time && !args.no_wait && !is_cancelled {
+        watch.save_if_master(&config).with_context(|| {
+            format!(
+                "server {id} is at {address}, but its snapshots are on the old machine, so start \
+                 its snapshot process and run `mcomp snapshot create` until it succeeds"
+            )
+        })?;
+    }
     watch.print(is_in_time)?;
     if is_in_time && !args.no_wait && watch.is_announced {
         watch.note_next_steps(&config);
@@ -445,6 +460,33 @@ impl<'a> MoveWatcher<'a> {
         ))
     }
 
+    /// Takes a snapshot if the moved server has left the only copies of the cluster's behind.
+    fn save_if_master(&self, config: &Config) -> anyhow::Result<()> {
+        let id = self.args.id;
+        let admin = self.cluster.admin();
+        let settings = config.snapshot();
+        if id != settings.master || settings.backup.is_some() || self.args.discard {
+            return Ok(());
+        }
+        let is_lost = admin.status(id)?.state == ServerState::MemoryLost;
+        if is_lost || !takes_snapshots(config, &self.cluster)? {
+            return Ok(());
+        }
+        // Without replicas, we need the new machine's snapshot process, which might be starting.
+        let deadline = Instant::now() + config.client().command_timeout;
+        loop {
+            admin.renew_servers()?;
+            let config = admin.config_with_servers(config);
+            if self.has_replicas
+                || mcomp_snapshot::snapshotter_status(&config, id).is_ok()
+                || Instant::now() >= deadline
+            {
+                return save(self.globals, &config);
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     fn print(&self, is_in_time: bool) -> anyhow::Result<()> {
         let id = self.args.id;
         let address = self.args.address.as_str();
@@ -508,8 +550,8 @@ impl<'a> MoveWatcher<'a> {
         }
         if !running.is_empty() && id == before.snapshot().master {
             self.note(
-                "the snapshots of the master stay on the old machine: copy its snapshot.dir to \
-                 the new one"
+                "the master's earlier snapshots stay on the old machine: to keep them, copy its \
+                 snapshot.dir to the new one"
                     .into(),
             );
         }

@@ -36,7 +36,7 @@ mod wait_ready;
 
 pub use child::{Role, exit_with_parent, signal_name};
 pub use control::{ControlClient, ControlRequest, ControlResult, WhichServer};
-pub use events::{PRIVATE_STOP_SIGNAL, stop_signals};
+pub use events::{CLUSTER_STOP_SIGNAL, PRIVATE_STOP_SIGNAL, stop_signals};
 pub use progress::StartProgress;
 pub use server_line::SegmentOrigin;
 
@@ -95,10 +95,11 @@ pub fn run(console: &dyn Console, config: &Config, options: &UpOptions) -> Resul
     let messages = Messages::Shown(options.print_child_line);
     let launch = launch(config, &options.child_flags, messages)?;
     let mut supervisor = Supervisor::new(&events, launch);
+    let is_whole_cluster = processes.is_whole_cluster();
     let started = supervisor
         .start(&processes.roles(), timeout)
         .and_then(|()| {
-            if processes.is_whole_cluster() {
+            if is_whole_cluster {
                 supervisor.wait_for_cluster(config, processes.server_ids())
             } else {
                 // Don't wait for the whole cluster, because its other machines may be started much
@@ -140,6 +141,9 @@ pub fn run(console: &dyn Console, config: &Config, options: &UpOptions) -> Resul
         killed: BTreeSet::new(),
     };
     let result = run.run(&mut supervisor);
+    if is_whole_cluster && matches!(result, Ok(Some(_))) {
+        supervisor.stop_master(config.snapshot().master);
+    }
     supervisor.stop();
     report_killed(console, &supervisor);
     if let Some(signal) = result? {

@@ -28,7 +28,7 @@ use crate::cut_participant::final_pause::FinalPause;
 use crate::error::{StartError, size_advice};
 use crate::launch;
 use crate::memory::{DataError, Memory, RequestError};
-use crate::metadata::{CLUSTER_IS_ENDING, Metadata, MetadataContext, OpenLog};
+use crate::metadata::{FINAL_PAUSE_MESSAGE, Metadata, MetadataContext, OpenLog};
 use crate::move_state::MoveState;
 use crate::oplog::OpLog;
 use crate::options::{OnInvited, ServerOptions};
@@ -631,7 +631,7 @@ fn reject_final_write(request: &Header) -> RequestError {
     } else {
         Status::Unavailable
     };
-    RequestError::new(status, CLUSTER_IS_ENDING)
+    RequestError::new(status, FINAL_PAUSE_MESSAGE)
 }
 
 /// Connections reserved for snapshot processes: one each for coordinating the snapshot, copying

@@ -73,7 +73,7 @@ use apply::Applier;
 use driver::DriverStatus;
 pub use driver::LOG_ABANDONED;
 use fences::FenceTable;
-pub(crate) use log_control::{CLUSTER_IS_ENDING, LogControl};
+pub(crate) use log_control::{FINAL_PAUSE_MESSAGE, LogControl};
 use peers::PeerStates;
 use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;

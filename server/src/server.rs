@@ -365,7 +365,7 @@ impl Server {
             pager.stop();
         }
         if have_all_exited {
-            self.context.final_pause.end_if_saved();
+            self.context.final_pause.end_at_stop();
             self.context.segment.mark_clean();
         }
         have_all_exited

@@ -221,11 +221,14 @@ impl Backups {
         let began = Instant::now();
         loop {
             let mut state = self.state.lock();
-            let is_open =
-                |state: &mut BackupState| state.requests[name].is_none() && !state.is_stopped;
+            // Another thread that was waiting for the same copy might have removed the entry.
+            let result = |state: &mut BackupState| {
+                state.requests.entry(name.to_owned()).or_default().clone()
+            };
+            let is_open = |state: &mut BackupState| result(state).is_none() && !state.is_stopped;
             self.changed
                 .wait_while_for(&mut state, is_open, WAIT_INTERVAL);
-            if let Some(result) = state.requests[name].clone() {
+            if let Some(result) = result(&mut state) {
                 return result;
             }
             if state.is_stopped {

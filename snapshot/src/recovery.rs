@@ -24,6 +24,7 @@ use mcomp_wire::{ProblemKind, Remedy, Role, limits};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
+use crate::cut_coordinator::final_pause::FinalPause;
 use crate::newest::choice::{CONFIRMATION_TIME, ConfirmationTimer, NoChoice, RestoreTrigger};
 use crate::newest::{Location, Newest, Search};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
@@ -162,6 +163,7 @@ impl<'a> Recovery<'a> {
             .request_statuses(config, known)
             .inspect_err(log_no_check)
             .ok()?;
+        FinalPause::end_after_reboot(config, &statuses);
         self.was_lost = self.is_lost(config, &statuses);
         if !self.was_lost {
             self.end_recovery(&cluster).inspect_err(log_no_check).ok()?;

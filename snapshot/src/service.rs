@@ -333,6 +333,10 @@ impl PeerConnection {
         let created = created.map_err(|error| error_for_peer(&error))?;
         let progress = progress.into_inner();
         let _ = self.send_progress(header, progress);
+        if wanted == SnapshotRequest::Scheduled {
+            // A host that is shutting down only waits for the file.
+            let _ = self.reply(header, Kind::SnapshotCreate, flags::MORE, &Some(&created));
+        }
         let mut is_peer_waiting = || self.send_progress(header, progress).is_ok();
         service
             .backups
@@ -434,7 +438,7 @@ impl Service {
             ok: counts.ok,
             aborted: counts.aborted,
             last_error: counts.last_error,
-            last: counts.last,
+            last: counts.last.map(|created| created.name).unwrap_or_default(),
             rejected: self.rejections.report(),
             poisoned_blocks: freshness.newest.map_or(0, |newest| newest.poisoned_blocks),
             age_ms: freshness.age.map(|age| age.as_millis() as u64),

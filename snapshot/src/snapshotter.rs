@@ -1,8 +1,8 @@
 //! The snapshot process. It accepts connections and serves each on its own thread. It also creates
 //! the scheduled snapshots if it is the master, or is standing in for an unresponsive master.
 
+mod last_snapshot;
 mod metrics;
-mod other_host;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +25,6 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
 use crate::backup::Backups;
-use crate::cut_coordinator::final_pause::FinalPause;
 use crate::master::{Master, SnapshotRequest};
 use crate::members::{cluster_id, has_departed, higher_priority_status, is_member};
 use crate::recovery::{Recovery, RecoveryReport};
@@ -51,14 +50,6 @@ const SERVER_START_TIME: Duration = Duration::from_secs(10);
 
 /// How long shutdown waits for the connection threads to exit.
 const STOP_TIMEOUT: Timeout = Timeout::from_secs(5);
-
-/// How long we wait for a stalled backup copy of the final snapshot before shutdown. After that,
-/// the copy is left for the next start.
-const LAST_COPY_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// For how long the other machines' servers stay paused after our final snapshot. Once we are back,
-/// the automatic restore would discard what they have accepted, and it ends the pause.
-const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The minimum delay between startup and the first scheduled snapshot, which gives the other
 /// processes time to start. It is also the initial backoff after a failed snapshot.
@@ -238,34 +229,6 @@ impl Snapshotter {
 
     fn restores_on_loss(&self) -> bool {
         self.is_master() && self.shared.service.config.snapshot().restore_on_loss
-    }
-
-    /// Takes a final snapshot before shutdown, so that it can be restored automatically after a
-    /// reboot. Does nothing unless this process is the master, `restore_on_loss` is set, and the
-    /// memory is unreplicated. Otherwise we call `on_start` first, which returns whether our server
-    /// stops with us. In that case, we pause all writes. Errors are only logged.
-    pub fn save_for_reboot(&self, on_start: impl FnOnce() -> bool) {
-        let Service {
-            config,
-            master,
-            stats,
-            backups,
-            ..
-        } = &*self.shared.service;
-        if self.restores_on_loss() && config.replicas() == 1 && self.shared.is_member() {
-            let is_ending = on_start();
-            let pause = is_ending.then(|| FinalPause::begin(&master.current_config()));
-            if let Some(pause) = &pause {
-                pause.start().wait();
-            }
-            let Ok(created) = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {}) else {
-                return;
-            };
-            let _ = backups.copy(&created, LAST_COPY_TIMEOUT, &mut || true);
-            if let Some(pause) = pause {
-                pause.keep_for(REBOOT_TIMEOUT).log();
-            }
-        }
     }
 
     /// Shuts down, aborting any snapshot in progress and closing all connections. Returns false if

@@ -28,8 +28,8 @@ pub(crate) struct SnapshotCounts {
     pub(crate) last_error: String,
     /// Whether `last_error` was a file I/O error.
     pub(crate) is_disk_error: bool,
-    /// The file name of the last successful snapshot.
-    pub(crate) last: String,
+    /// The last successful snapshot.
+    pub(crate) last: Option<SnapshotCreated>,
     /// How long the last successful snapshot took, in microseconds.
     pub(crate) last_took_us: u64,
     /// When the snapshot in progress has begun, if there is one.
@@ -44,7 +44,7 @@ impl SnapshotStats {
     pub(crate) fn record_success(&self, created: &SnapshotCreated) {
         let mut counts = self.counts.lock();
         counts.ok += 1;
-        created.name.clone_into(&mut counts.last);
+        counts.last = Some(created.clone());
         counts.last_took_us = created.took_us;
         counts.running_since = None;
         counts.last_error.clear();

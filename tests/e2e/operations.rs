@@ -9,9 +9,6 @@ mod cut_off;
 /// The units of the package, and the steps for several machines on three hosts with systemd.
 mod hosts;
 
-/// The last snapshot when a host other than the master's shuts down.
-mod other_host;
-
 /// An exported secret without the servers' public key.
 mod outdated_files;
 
@@ -20,6 +17,9 @@ mod reboots;
 
 /// The newest snapshot of all places, and the wait for places that do not reply.
 mod recovery;
+
+/// The last snapshot, and the pause of writes, when hosts shut down.
+mod shutdowns;
 
 /// SIGHUP, SIGTERM and the messages to systemd.
 mod signals;

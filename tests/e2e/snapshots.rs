@@ -22,7 +22,7 @@ pub(crate) mod disk_full;
 mod files;
 
 /// A snapshot that ends the cluster has every acknowledged write.
-mod final_pause;
+pub(crate) mod final_pause;
 
 /// Snapshots omit freed allocations, but nothing that was written by plain address.
 mod freed;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mcomp_config::{Config, ConfigError};
 use mcomp_launch::interrupt::{self, Caught, Guard, Response};
-use mcomp_launch::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
+use mcomp_launch::up::{CLUSTER_STOP_SIGNAL, PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
@@ -63,6 +63,8 @@ pub(crate) struct StopSignals {
     /// Whether a parent such as `mcomp up` supervises this process, and so decides the order in
     /// which processes stop.
     is_supervised: bool,
+    /// Whether that parent has told us that all servers stop after us.
+    is_cluster_stopping: bool,
     /// Whether closing the terminal should stop the process. This is true if it was started on a
     /// terminal, without `nohup`, and its parent doesn't decide when it stops.
     stops_with_terminal: bool,
@@ -99,7 +101,7 @@ impl StopSignals {
         let mut numbers = vec![SIGHUP, SIGINT, SIGTERM];
         if parent.ignore_job_signals {
             stop_signal = PRIVATE_STOP_SIGNAL;
-            numbers.push(stop_signal.as_raw());
+            numbers.extend([stop_signal, CLUSTER_STOP_SIGNAL].map(Signal::as_raw));
         }
         let (sender, signals) = channel();
         let waker = Arc::new(Waker {
@@ -135,6 +137,7 @@ impl StopSignals {
             waker,
             wants_reload: false,
             is_supervised,
+            is_cluster_stopping: false,
             stops_with_terminal,
         })
     }
@@ -157,6 +160,11 @@ impl StopSignals {
     /// Whether a parent such as `mcomp up` supervises this process.
     pub(crate) fn is_supervised(&self) -> bool {
         self.is_supervised
+    }
+
+    /// Whether the stop signal was [`CLUSTER_STOP_SIGNAL`].
+    pub(crate) fn is_cluster_stopping(&self) -> bool {
+        self.is_cluster_stopping
     }
 
     pub(crate) fn waker(&self) -> Arc<Waker> {
@@ -215,6 +223,7 @@ impl StopSignals {
             return None;
         }
         interrupt::acknowledge();
+        self.is_cluster_stopping |= signal == CLUSTER_STOP_SIGNAL.as_raw();
         tracing::info!(
             signal = signal_name(signal).unwrap_or("a signal"),
             "stopping"

@@ -9,6 +9,7 @@ use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
 use super::daemon::{Daemon, Service, keep_alive_while};
+use super::health::is_needed;
 use super::own_names::start_when_resolved;
 use super::process::{Wakeup, own_id, print_status};
 use crate::exit::Exit;
@@ -64,28 +65,18 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
             let text = format!("mcomp snapshotter {id} ends: its server was removed or has moved");
             print_status(globals, &text, &json!({"orphaned": id}));
         }
-        // A final snapshot needs the snapshot processes of all servers, but `mcomp up` stops them
-        // all at once. So under `mcomp up`, we take one only in a single-server cluster. It matters
-        // most in a container, whose /dev/shm is lost when the container stops.
-        let is_only_child = daemon.signals.is_supervised() && daemon.config().n() == 1;
-        if let Wakeup::Stop { may_linger } = wakeup
-            && (may_linger || is_only_child)
-        {
+        let announce = || {
             let text = format!("mcomp snapshotter {id} takes a final snapshot");
-            let announce = || {
-                print_status(globals, &text, &json!({"saving": id}));
-                // After a mere restart of this process, the cluster goes on serving.
-                is_only_child || is_system_stopping()
-            };
-            keep_alive_while(
-                || snapshotter.is_advancing(),
-                || snapshotter.save_for_reboot(announce),
-            );
-        }
-        if let Wakeup::Stop { may_linger: true } = wakeup {
-            // The request has its own timeout for a master that stalls.
-            let ask_master = || snapshotter.ask_master_to_save(is_system_stopping);
-            keep_alive_while(|| true, ask_master);
+            print_status(globals, &text, &json!({"saving": id}));
+        };
+        // A request to the master has its own timeout.
+        let has_advanced = || !snapshotter.is_master() || snapshotter.is_advancing();
+        if daemon.signals.is_cluster_stopping() {
+            keep_alive_while(has_advanced, || snapshotter.save_for_cluster_stop(announce));
+        } else if wakeup == (Wakeup::Stop { may_linger: true }) {
+            let is_needed = || is_needed(daemon.config(), id);
+            let save = || snapshotter.save_for_reboot(is_system_stopping, is_needed, announce);
+            keep_alive_while(has_advanced, save);
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());
         if !snapshotter.stop() {
@@ -117,8 +108,7 @@ fn is_system_stopping() -> bool {
     };
     tracing::warn!(
         reason,
-        "systemctl does not say whether the system is stopping, so writes go on during the final \
-         snapshot"
+        "systemctl does not say whether the system is stopping, so we assume that it is not"
     );
     false
 }

@@ -235,7 +235,7 @@ impl OutagePolicy {
     /// Returns `false` without sleeping if the program's own timeout would pass.
     ///
     /// The delay grows with the wait, so that thousands of workers don't slow a long save down. We
-    /// print nothing, because the job hears about its pauses once, from the snapshot's result.
+    /// print nothing in a job, which hears about its pauses once, from the snapshot's result.
     #[cold]
     pub(crate) fn wait_for_snapshot(&self, began: Instant) -> Result<bool, Cancelled> {
         let delay = (began.elapsed() / 16).clamp(MIN_RESUME_DELAY, MAX_RESUME_DELAY);
@@ -243,6 +243,9 @@ impl OutagePolicy {
             self.paused_at_ms.store(now_ms(), Relaxed);
         } else if began.elapsed() + delay >= self.timeout {
             return Ok(false);
+        }
+        if !self.is_for_job && self.claim_notice(began.elapsed()) {
+            warn("waiting, because the cluster has paused writes: `mcomp health` says why");
         }
         self.cancellation.sleep(delay)?;
         Ok(true)
@@ -255,25 +258,27 @@ impl OutagePolicy {
         began.elapsed().min(Duration::from_millis(since_pause_ms))
     }
 
-    /// Says why a call has been waiting for this long, unless that is still normal. We skip the
-    /// message if any thread has printed one during this wait, so that each outage takes few lines.
+    /// Says why a call has been waiting for this long, unless that is still normal.
     pub(crate) fn report(&self, waited: Duration, reason: &dyn Display) {
-        if waited < NOTICE_AFTER || self.fails_fast {
-            return;
+        if !self.fails_fast && self.claim_notice(waited) {
+            warn(&format!(
+                "waiting for up to {:?}, because {reason}",
+                self.timeout
+            ));
+        }
+    }
+
+    /// Whether the caller should explain a wait of this length. We skip the message if any thread
+    /// has printed one during this wait, so that each outage takes few lines.
+    fn claim_notice(&self, waited: Duration) -> bool {
+        if waited < NOTICE_AFTER {
+            return false;
         }
         let now = now_ms();
         let began_ms = now.saturating_sub(waited.as_millis() as u64);
-        let is_first = self
-            .reported_at_ms
+        self.reported_at_ms
             .try_update(Relaxed, Relaxed, |at| (at < began_ms).then_some(now))
-            .is_ok();
-        if !is_first {
-            return;
-        }
-        warn(&format!(
-            "waiting for up to {:?}, because {reason}",
-            self.timeout
-        ));
+            .is_ok()
     }
 }
 

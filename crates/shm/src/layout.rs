@@ -188,7 +188,9 @@ pub(crate) struct SegmentHeader {
     /// Odd while writes are paused for the snapshot that ends the cluster. It grows by one at each
     /// start and end of such a pause.
     pub(crate) final_pause: AtomicU64,
-    reserved_2: [AtomicU64; 4],
+    /// Until when that pause waits for another server's host, in Unix milliseconds, or 0.
+    pub(crate) final_pause_until: AtomicU64,
+    reserved_2: [AtomicU64; 3],
     pub(crate) region_table: RegionTable,
     /// An encoded [`crate::ReplicaState`].
     pub(crate) replica_state: AtomicU64,

@@ -96,6 +96,8 @@ crate::numbered! {
         /// A single failure zone contains a majority of the Raft voters, or of some blocks'
         /// replicas.
         Zones = 19 "zones",
+        /// Writes are paused for a last snapshot, or until a host has rebooted.
+        Paused = 20 "paused",
     }
 }
 

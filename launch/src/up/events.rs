@@ -22,6 +22,10 @@ pub(crate) const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// one that no batch system sends to a job.
 pub const PRIVATE_STOP_SIGNAL: Signal = Signal::POWER;
 
+/// The signal that stops the snapshot master ahead of all other processes of its cluster, so that
+/// it takes a last snapshot. Linux itself never sends it.
+pub const CLUSTER_STOP_SIGNAL: Signal = Signal::STKFLT;
+
 /// Returns the signals that request a graceful shutdown. They include SIGHUP, which is sent when
 /// the terminal is closed, unless it is being ignored, as under `nohup`.
 pub fn stop_signals() -> Vec<i32> {

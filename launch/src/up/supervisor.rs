@@ -24,7 +24,7 @@ use mcomp_wire::timeouts::Timeout;
 
 use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
-use super::events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent};
+use super::events::{CLUSTER_STOP_SIGNAL, Events, PRIVATE_STOP_SIGNAL, ProcessEvent};
 use super::progress::StartProgress;
 use super::server_line::SegmentOrigin;
 use crate::arguments::hide_variables;
@@ -260,14 +260,23 @@ impl<'e> Supervisor<'e> {
     pub(super) fn stop(&mut self) {
         self.thaw_all();
         for kind in ChildKind::STOP_ORDER {
-            self.signal(kind, PRIVATE_STOP_SIGNAL);
-            if !self.wait_gone(kind, StopDeadline::new(&self.launch)) {
-                let left = self.running().filter(|(role, _)| role.kind() == kind);
-                let left: Vec<(Role, u32)> = left.collect();
-                self.killed.extend(left);
-                self.signal(kind, Signal::KILL);
-                self.wait_killed(kind);
-            }
+            self.stop_group(|role| role.kind() == kind, PRIVATE_STOP_SIGNAL);
+        }
+    }
+
+    /// Stops the snapshot process of server `id` after a last snapshot, for which it needs all the
+    /// other children. Call this before [`Supervisor::stop`], if they are the whole cluster.
+    pub(super) fn stop_master(&mut self, id: u32) {
+        self.thaw_all();
+        self.stop_group(|role| role == Role::Snapshotter(id), CLUSTER_STOP_SIGNAL);
+    }
+
+    fn stop_group(&mut self, group: impl Fn(Role) -> bool + Copy, signal: Signal) {
+        self.signal(group, signal);
+        if !self.wait_gone(group, StopDeadline::new(&self.launch)) {
+            let left = Vec::from_iter(self.running().filter(|(role, _)| group(*role)));
+            self.killed.extend(left);
+            self.kill_group(group);
         }
     }
 
@@ -400,9 +409,9 @@ impl<'e> Supervisor<'e> {
             .find(|(child, state)| child.pid() == pid && *state != ChildState::Gone)
     }
 
-    fn signal(&self, kind: ChildKind, signal: Signal) {
+    fn signal(&self, group: impl Fn(Role) -> bool + Copy, signal: Signal) {
         for (child, _) in &self.children {
-            if child.role().kind() == kind {
+            if group(child.role()) {
                 child.signal(signal);
             }
         }
@@ -418,8 +427,8 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    fn is_any_running(&self, kind: ChildKind) -> bool {
-        self.running().any(|(role, _)| role.kind() == kind)
+    fn is_any_running(&self, group: impl Fn(Role) -> bool + Copy) -> bool {
+        self.running().any(|(role, _)| group(role))
     }
 
     /// Whether a final snapshot is in progress and can finish. It needs the server as well as the
@@ -430,13 +439,17 @@ impl<'e> Supervisor<'e> {
             && !self.running().any(|(_, pid)| self.is_frozen(pid))
     }
 
-    /// Waits until all children of this kind have exited. Returns false on a timeout, or if we
+    /// Waits until all children of the group have exited. Returns false on a timeout, or if we
     /// receive a signal.
-    fn wait_gone(&mut self, kind: ChildKind, mut deadline: StopDeadline) -> bool {
+    fn wait_gone(
+        &mut self,
+        group: impl Fn(Role) -> bool + Copy,
+        mut deadline: StopDeadline,
+    ) -> bool {
         let mut began = Instant::now();
-        let of_kind = self.running().filter(|(role, _)| role.kind() == kind);
-        let mut children = Vec::from_iter(of_kind.map(|(_, pid)| StartProgress::of(pid)));
-        while self.is_any_running(kind) {
+        let members = self.running().filter(|(role, _)| group(*role));
+        let mut children = Vec::from_iter(members.map(|(_, pid)| StartProgress::of(pid)));
+        while self.is_any_running(group) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
                 None if self.is_saving() && began.elapsed() < FINAL_SNAPSHOT_TIMEOUT => {}
@@ -453,18 +466,18 @@ impl<'e> Supervisor<'e> {
         true
     }
 
-    /// Waits for children to exit after SIGKILL, which only takes the time to unmap their memory.
-    fn wait_killed(&mut self, kind: ChildKind) {
+    /// Kills children and waits for their exit, which only takes the time to unmap their memory.
+    fn kill_group(&mut self, group: impl Fn(Role) -> bool + Copy) {
+        self.signal(group, Signal::KILL);
         let deadline = StopDeadline::new(&self.launch).at;
-        while self.is_any_running(kind) && self.next_before(deadline).is_some() {}
+        while self.is_any_running(group) && self.next_before(deadline).is_some() {}
     }
 }
 
 impl Drop for Supervisor<'_> {
     fn drop(&mut self) {
         for kind in ChildKind::STOP_ORDER {
-            self.signal(kind, Signal::KILL);
-            self.wait_killed(kind);
+            self.kill_group(|role| role.kind() == kind);
         }
     }
 }

@@ -13,7 +13,7 @@ use mcomp_wire::{Header, Status};
 
 use super::ServedConnection;
 use crate::memory::RequestError;
-use crate::metadata::CLUSTER_IS_ENDING;
+use crate::metadata::FINAL_PAUSE_MESSAGE;
 
 /// How long a cut waits for the requests that began before it had a budget. One of them might in
 /// turn be waiting for a pager that the cut has paused.
@@ -62,7 +62,7 @@ impl ServedConnection {
 
     fn reason_for_pause(&self) -> &'static str {
         if self.context.segment.is_in_final_pause() {
-            CLUSTER_IS_ENDING
+            FINAL_PAUSE_MESSAGE
         } else {
             NO_MEMORY
         }

@@ -12,18 +12,20 @@
 //!
 //! The pause belongs to the connections that have sent PAUSE_WRITES, its *owners*, and ends when
 //! the last one is closed. If a connection breaks instead, or this server restarts, we wait for the
-//! owner to return. After a successful save, the owner asks for the pause to outlast it, because it
-//! might exit before we do.
+//! owner to return.
+//!
+//! After a successful save, the owner asks for the pause to outlast it, for a limited time. If we
+//! stop with the owner, the pause ends at our stop. If only another host goes down, it lasts across
+//! our restarts, until the memory is restored or the master finds that nothing was lost.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_pager::Pager;
 use mcomp_shm::Segment;
-use mcomp_wire::Status;
-use mcomp_wire::control::{PauseWrites, WritesPaused};
+use mcomp_wire::control::{PauseWrites, ServerState, WritesPaused};
 use mcomp_wire::timeouts::Timeout;
+use mcomp_wire::{Problem, ProblemKind, Remedy, Status};
 use parking_lot::Mutex;
 
 use crate::connections::Connections;
@@ -47,11 +49,11 @@ pub(crate) struct FinalPause {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The IDs of the owners' connections.
-    owners: HashSet<u64>,
+    /// The IDs of the owners' connections, oldest first.
+    owners: Vec<u64>,
     /// Until when we wait for an owner whose connection has broken.
     owner_due: Option<Instant>,
-    /// Set once the snapshot is saved.
+    /// Set once the snapshot is saved, if this server is about to stop.
     kept_until: Option<Instant>,
     /// The number of the last pause whose earlier changes are known to have finished.
     drained: Option<u64>,
@@ -85,10 +87,14 @@ impl FinalPause {
         request: &PauseWrites,
     ) -> Result<WritesPaused, RequestError> {
         let mut state = self.state.lock();
-        state.owners.insert(connection);
+        if !state.owners.contains(&connection) {
+            state.owners.push(connection);
+        }
         state.owner_due = None;
-        if request.keep_secs > 0 {
-            let keep = Duration::from_secs(request.keep_secs.into());
+        let keep = Duration::from_secs(request.keep_secs.into());
+        if request.is_for_other_host {
+            self.segment.await_other_host(keep);
+        } else if !keep.is_zero() {
             state.kept_until = Some(Instant::now() + keep);
         }
         let number = self.segment.begin_final_pause();
@@ -99,10 +105,46 @@ impl FinalPause {
             self.state.lock().drained = Some(number);
         }
         let pager = self.pager.as_ref();
+        let has_unseen_stores = pager.is_some_and(|pager| pager.has_unseen_stores());
+        let state = self.state.lock();
         Ok(WritesPaused {
             number,
-            has_unseen_stores: pager.is_some_and(|pager| pager.has_unseen_stores()),
+            has_unseen_stores,
+            is_first: state.owners.first() == Some(&connection),
+            is_saved: state.kept_until.is_some() || self.segment.awaits_other_host(),
+            expects_stop: state.kept_until.is_some() || state.owners.len() > 1,
         })
+    }
+
+    /// Returns the state of a server that has nothing worse to report.
+    pub(crate) fn server_state(&self) -> ServerState {
+        if !self.segment.is_in_final_pause() {
+            ServerState::Serving
+        } else if self.segment.awaits_other_host() {
+            ServerState::PausedForReboot
+        } else {
+            ServerState::Paused
+        }
+    }
+
+    /// Returns a health problem while writes are paused.
+    pub(crate) fn problem(&self) -> Option<Problem> {
+        let (text, remedy) = match self.server_state() {
+            ServerState::Paused => (
+                "writes are paused for a last snapshot",
+                "wait until the servers have stopped, and start them again",
+            ),
+            ServerState::PausedForReboot => (
+                "writes are paused, because a host is rebooting and a restore would undo them",
+                "wait until its server and snapshot process run again",
+            ),
+            _ => return None,
+        };
+        Some(Problem::new(
+            ProblemKind::Paused,
+            text,
+            Remedy::plain(remedy),
+        ))
     }
 
     /// Waits for the changes that began before the pause.
@@ -124,7 +166,9 @@ impl FinalPause {
     /// saving.
     pub(crate) fn connection_ended(&self, connection: u64, is_closed_by_peer: bool) {
         let mut state = self.state.lock();
-        if state.owners.remove(&connection) && !is_closed_by_peer {
+        let was_owner = state.owners.contains(&connection);
+        state.owners.retain(|owner| *owner != connection);
+        if was_owner && !is_closed_by_peer {
             state.owner_due = Some(Instant::now() + RETURN_TIMEOUT.get());
         }
         drop(state);
@@ -135,16 +179,23 @@ impl FinalPause {
     pub(crate) fn end_if_abandoned(&self) {
         let mut state = self.state.lock();
         let is_awaited = state.owner_due.max(state.kept_until) > Some(Instant::now());
-        if state.owners.is_empty() && !is_awaited {
+        if state.owners.is_empty() && !is_awaited && !self.segment.awaits_other_host() {
             self.end(&mut state);
         }
     }
 
-    /// Ends a pause whose snapshot is saved, because what it was waiting for has happened: this
-    /// server has stopped, or the memory has been restored.
+    /// Ends a pause that was only waiting for this server to stop.
+    pub(crate) fn end_at_stop(&self) {
+        let mut state = self.state.lock();
+        if state.kept_until.is_some() && !self.segment.awaits_other_host() {
+            self.end(&mut state);
+        }
+    }
+
+    /// Ends a pause whose snapshot is saved, because the memory has been restored.
     pub(crate) fn end_if_saved(&self) {
         let mut state = self.state.lock();
-        if state.kept_until.is_some() {
+        if state.kept_until.is_some() || self.segment.awaits_other_host() {
             self.end(&mut state);
         }
     }

@@ -28,7 +28,7 @@ use super::pending::{AppliedTracker, AwaitedServers, PendingRequests, ReplyTarge
 use super::raft_transport::RaftTransport;
 use super::store::{LogProfile, LogStore};
 use super::version::VersionWatch;
-use super::{CLUSTER_IS_ENDING, DriverEvent, LogStatus, MetadataContext, unix_ms};
+use super::{DriverEvent, FINAL_PAUSE_MESSAGE, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
 use crate::move_state::{MoveState, MoveView};
 use crate::options::{OnMoved, OnRemoved, OnResized};
@@ -431,7 +431,7 @@ impl Driver {
             {
                 target.reply(Err(CommandError {
                     status: Status::Paused,
-                    message: CLUSTER_IS_ENDING.to_owned(),
+                    message: FINAL_PAUSE_MESSAGE.to_owned(),
                 }))
             }
             DriverEvent::Command(request, target) => {

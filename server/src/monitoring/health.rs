@@ -52,6 +52,7 @@ impl ServerContext {
         problems.extend(self.rejected_reload());
         problems.extend(self.segment_file_problem());
         problems.extend(self.shortage());
+        problems.extend(self.final_pause.problem());
         problems.sort_by_key(|problem| problem.kind);
         problems
     }
@@ -388,7 +389,7 @@ impl ServerContext {
             }
             _ => None,
         });
-        state.unwrap_or(ServerState::Serving)
+        state.unwrap_or_else(|| self.final_pause.server_state())
     }
 
     pub(crate) fn status(&self) -> ServerStatus {

@@ -225,7 +225,10 @@ impl ReplicaTransport {
                 return false;
             }
             let reply = self.sender(*server).and_then(ReplicaSender::ask_status);
-            reply.is_some_and(|(_, status)| status.state == ServerState::Serving)
+            use ServerState::{Paused, PausedForReboot, Serving};
+            reply.is_some_and(|(_, status)| {
+                matches!(status.state, Serving | Paused | PausedForReboot)
+            })
         })
     }
 

@@ -18,7 +18,7 @@ use mcomp_client::snapshot::connect::{connect_with, timeouts};
 use mcomp_config::Config;
 use mcomp_net::{CallError, Cancellation, ConnectError, Connection, Timeouts};
 use mcomp_process::spawn_thread;
-use mcomp_wire::control::{PauseWrites, WritesPaused};
+use mcomp_wire::control::{PauseWrites, ServerState, ServerStatus, WritesPaused};
 use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{Kind, Role, Status};
 use parking_lot::Mutex;
@@ -61,7 +61,11 @@ struct PausedServer {
     keep: Sender<PauseWrites>,
     /// Gets the first failure, or else [`WritesPaused::has_unseen_stores`] in answer to `keep`.
     verdict: Receiver<Result<bool, SnapshotError>>,
+    latest: LatestReply,
 }
+
+/// A server's reply to the latest PAUSE_WRITES, or `None` if that has failed.
+type LatestReply = Arc<Mutex<Option<WritesPaused>>>;
 
 /// The state of that thread.
 struct Holder {
@@ -69,6 +73,7 @@ struct Holder {
     id: u32,
     name: String,
     connection: Option<Connection>,
+    latest: LatestReply,
 }
 
 /// A server's answer to PAUSE_WRITES.
@@ -87,11 +92,13 @@ impl FinalPause {
         let mut servers = Vec::new();
         for (id, entry) in (0..).zip(config.servers()) {
             let name = format!("server {id} ({})", entry.address);
+            let latest = LatestReply::default();
             let holder = Holder {
                 config: config.clone(),
                 id,
                 name: name.clone(),
                 connection: None,
+                latest: Arc::clone(&latest),
             };
             let (keep, requests) = channel();
             let (report, verdict) = channel();
@@ -105,6 +112,7 @@ impl FinalPause {
                 name,
                 keep,
                 verdict,
+                latest,
             });
         }
         FinalPause {
@@ -118,13 +126,62 @@ impl FinalPause {
         self.start.clone()
     }
 
+    /// Whether no other owner is ahead of us, as when several hosts shut down together. The first
+    /// server that replies decides, so that all owners agree.
+    pub(crate) fn is_first(&self) -> bool {
+        self.replies().next().is_none_or(|reply| reply.is_first)
+    }
+
+    /// Whether another owner has saved a snapshot, and no server has accepted a write since.
+    pub(crate) fn is_saved(&self) -> bool {
+        if !self.replies().any(|reply| reply.is_saved) {
+            return false;
+        }
+        // Some replies could be from just before that owner told its servers.
+        std::thread::sleep(2 * CHECK_INTERVAL);
+        self.replies().all(|reply| reply.is_saved)
+    }
+
+    fn replies(&self) -> impl Iterator<Item = WritesPaused> {
+        self.servers
+            .iter()
+            .filter_map(|server| *server.latest.lock())
+    }
+
+    /// Ends a pause that waits for a host, if the `statuses` of all servers show that no restore is
+    /// coming: the host is back with its memory, or an operator has accepted the loss.
+    pub(crate) fn end_after_reboot(config: &Config, statuses: &[ServerStatus]) {
+        use ServerState::{PausedForReboot, Serving};
+        let states = || statuses.iter().map(|status| &status.state);
+        if !states().all(|state| matches!(state, Serving | PausedForReboot))
+            || !states().any(|state| *state == PausedForReboot)
+        {
+            return;
+        }
+        // Another host might have begun to shut down, which only an owner can rule out.
+        let pause = FinalPause::begin(config);
+        pause.start().wait();
+        if pause.replies().filter(|reply| !reply.expects_stop).count() == statuses.len() {
+            pause.keep_for_reboot(Duration::ZERO, |_| false);
+        }
+    }
+
     /// Tells the servers that the snapshot is saved. They then stay paused until they stop or are
     /// restored, even if this process exits, but for at most `time`.
     pub fn keep_for(self, time: Duration) -> PauseGaps {
+        self.keep_for_reboot(time, |_| true)
+    }
+
+    /// Like [`FinalPause::keep_for`], if only some servers are about to stop. The others stay paused
+    /// even if they restart, until a restore or [`FinalPause::end_after_reboot`].
+    pub(crate) fn keep_for_reboot(self, time: Duration, stops: impl Fn(u32) -> bool) -> PauseGaps {
         let keep_secs = u16::try_from(time.as_secs()).unwrap_or(u16::MAX);
-        for server in &self.servers {
+        for (id, server) in (0..).zip(&self.servers) {
             // If there is no thread, its verdict says why.
-            let _ = server.keep.send(PauseWrites { keep_secs });
+            let _ = server.keep.send(PauseWrites {
+                keep_secs,
+                is_for_other_host: !stops(id),
+            });
         }
         let deadline = Instant::now() + REPLY_TIMEOUT.get();
         let mut gaps = PauseGaps::default();
@@ -188,7 +245,7 @@ impl Holder {
         keep: &Receiver<PauseWrites>,
         report: &Sender<Result<bool, SnapshotError>>,
     ) {
-        let hold = PauseWrites { keep_secs: 0 };
+        let hold = PauseWrites::default();
         let fail = |error| drop(report.send(Err(error)));
         // After a failure we go on trying, to lose as few writes as possible.
         let first = self.ask(hold).map_err(fail).unwrap_or(Answer::Down);
@@ -225,7 +282,12 @@ impl Holder {
         let deadline = Instant::now() + REPLY_TIMEOUT.get();
         loop {
             let was_connected = self.connection.is_some();
-            let error = match self.ask_once(request) {
+            let answer = self.ask_once(request);
+            *self.latest.lock() = match answer {
+                Ok(Answer::Paused(_, reply)) => Some(reply),
+                Ok(Answer::Down) | Err(_) => None,
+            };
+            let error = match answer {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };

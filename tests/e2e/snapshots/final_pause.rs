@@ -2,7 +2,6 @@
 //! once its owner has given up. `python/tests/test_named.py` tests scratch clusters.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -16,7 +15,6 @@ use rustix::process::Signal;
 
 use crate::commands::up::Up;
 use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
-use crate::operations::UNSUPERVISED;
 use crate::raw::{Peer, body, hello, tcp};
 
 const K: u64 = 1 << 20;
@@ -33,7 +31,7 @@ fn pause(cluster: &Cluster) -> FinalPause {
     pause
 }
 
-fn is_paused(cluster: &Cluster, server: u32) -> bool {
+pub(crate) fn is_paused(cluster: &Cluster, server: u32) -> bool {
     let hello = hello(cluster, server, Role::Client);
     let reply = Peer::open(&tcp(cluster, server), &hello).call(Kind::ResumeWrites as u8, 2, &[]);
     reply.status() == Status::Paused
@@ -120,7 +118,7 @@ fn a_change_with_its_own_timeout_fails_without_effect() {
     let written = client.write_at(0, &[1]).unwrap_err();
     for error in [written, session.allocate(word()).unwrap_err()] {
         assert!(matches!(error, Error::Busy(_)), "{error:?}");
-        assert!(error.to_string().contains("cluster is ending"), "{error}");
+        assert!(error.to_string().contains("changes are paused"), "{error}");
     }
     assert_eq!(read_word(&client, 0), 0);
     assert_eq!(client.allocations().unwrap(), []);
@@ -146,7 +144,7 @@ fn the_pause_ends_with_its_owner_and_no_write_overtakes_a_paused_one() {
     let cluster = setup(1).start_servers();
     let open = |role| Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, role));
     let (mut owner, mut writer) = (open(Role::Node), open(Role::Client));
-    let request = control::encode(&PauseWrites { keep_secs: 0 });
+    let request = control::encode(&PauseWrites::default());
     let hold = |peer: &mut Peer| peer.call(Kind::PauseWrites as u8, 2, &request).status();
     assert_eq!(hold(&mut writer), Status::Denied);
     wait_until("the server has paused", || hold(&mut owner) == Status::Ok);
@@ -174,48 +172,8 @@ fn a_server_that_was_not_paused_is_reported_unless_it_is_down() {
     assert!(warning.contains("server 2"), "{warning}");
 }
 
-/// Stops the master as systemd would, while `systemctl` says that the system is in this `state`.
-fn stop_master_under_systemd(state: &str) -> Cluster {
-    // The folder is on disk, because /dev/shm might be mounted with noexec.
-    let mut cluster = Setup::new(2, &K.to_string()).with(SETTINGS).start_servers();
-    let folder = cluster.dir.path();
-    let systemctl = folder.join("systemctl");
-    fs::write(&systemctl, format!("#!/bin/sh\necho {state}\n")).unwrap();
-    fs::set_permissions(systemctl, fs::Permissions::from_mode(0o755)).unwrap();
-    let path = format!("PATH={}:/usr/bin:/bin", folder.display());
-    cluster.start_snapshotter(1);
-    let variables = ["env", &path, "NOTIFY_SOCKET=/nowhere"];
-    cluster.start_snapshotter_with_prefix(&[&variables, UNSUPERVISED].concat(), 0);
-    cluster.wait_until_ready();
-    cluster.client().write_at(K, &[7]).unwrap();
-    cluster.stop_snapshotter(0);
-    let listed = cluster.ok(&["snapshot", "ls"]);
-    assert!(String::from_utf8_lossy(&listed).contains(".mcs"));
-    cluster
-}
-
-#[test]
-fn a_master_that_stops_alone_pauses_nothing() {
-    let cluster = stop_master_under_systemd("running");
-    assert!(!is_paused(&cluster, 0) && !is_paused(&cluster, 1));
-}
-
-#[test]
-fn a_reboot_of_the_master_pauses_all_servers_until_the_restore() {
-    let mut cluster = stop_master_under_systemd("stopping");
-    assert!(is_paused(&cluster, 0));
-    cluster.stop_server(0);
-    fs::remove_file(cluster.segment_path(0)).unwrap();
-    cluster.start_server(0);
-    assert!(is_paused(&cluster, 1));
-    cluster.start_snapshotter(0);
-    wait_until("the restore ends the pause", || !is_paused(&cluster, 1));
-    assert_eq!(read_word(&cluster.client(), K), 7);
-}
-
-#[test]
-fn the_last_snapshot_of_up_has_every_acknowledged_write() {
-    let cluster = setup(1).prepare();
+fn the_last_snapshot_of_up_has_every_acknowledged_write(n: u32, replicas: u32) {
+    let cluster = setup(n).replicated(replicas).prepare();
     let (up, _) = Up::start(&cluster);
     let client = cluster.client();
     let added = AtomicU64::new(0);
@@ -230,7 +188,9 @@ fn the_last_snapshot_of_up_has_every_acknowledged_write() {
         assert!(up.ended().success());
         client.admin().stop_waiting();
     });
-    fs::remove_file(cluster.segment_path(0)).unwrap();
+    for id in 0..n {
+        fs::remove_file(cluster.segment_path(id)).unwrap();
+    }
     let (up, _) = Up::start(&cluster);
     wait_until("the memory is restored", || {
         cluster.run(&["read", "0", "8"]).status.success()
@@ -238,4 +198,19 @@ fn the_last_snapshot_of_up_has_every_acknowledged_write() {
     assert_eq!(read_word(&cluster.client(), 0), added.into_inner());
     up.signal(Signal::INT);
     assert!(up.ended().success());
+}
+
+#[test]
+fn up_saves_every_write_to_one_server() {
+    the_last_snapshot_of_up_has_every_acknowledged_write(1, 1);
+}
+
+#[test]
+fn up_saves_every_write_to_several_servers() {
+    the_last_snapshot_of_up_has_every_acknowledged_write(2, 1);
+}
+
+#[test]
+fn up_saves_every_write_to_replicas() {
+    the_last_snapshot_of_up_has_every_acknowledged_write(3, 3);
 }

@@ -43,11 +43,14 @@ pub struct CutProtect {
 
 /// The body of PAUSE_WRITES, which keeps clients from changing anything while the cluster saves the
 /// snapshot that ends it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PauseWrites {
     /// For how many seconds the pause lasts even without the sender's connection. This is 0 until
     /// the snapshot is saved.
     pub keep_secs: u16,
+    /// Whether it is another server's host that goes down. The time then holds even if the receiver
+    /// restarts, and replaces any earlier time of this kind, so that 0 withdraws it.
+    pub is_for_other_host: bool,
 }
 
 /// A server's reply to PAUSE_WRITES.
@@ -58,6 +61,13 @@ pub struct WritesPaused {
     pub number: u64,
     /// Whether a program has a writable mapping without userfaultfd, which no server can pause.
     pub has_unseen_stores: bool,
+    /// Whether no other connection has held the pause for longer than the sender's.
+    pub is_first: bool,
+    /// Whether the server was told to keep this pause, which means that its snapshot is saved.
+    pub is_saved: bool,
+    /// Whether a stop might still be ahead: another connection holds the pause, or the server keeps
+    /// it until its own stop.
+    pub expects_stop: bool,
 }
 
 /// A server's reply to CUT_PREPARE, which says that it is ready to switch to a new snapshot epoch.

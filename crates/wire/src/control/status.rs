@@ -126,6 +126,10 @@ pub enum ServerState {
     Serving,
     /// The server serves its memory, but cannot take part in replicating the metadata log.
     ServingWithoutLog,
+    /// The server serves only reads, because it or another server is about to stop.
+    Paused,
+    /// The server serves only reads, until another server's host has rebooted.
+    PausedForReboot,
     /// A majority of the servers has yet to accept this server's memory.
     Joining,
     /// The server is copying its blocks from the other replicas.
@@ -151,6 +155,8 @@ impl ServerState {
         match self {
             ServerState::Serving => "serving",
             ServerState::ServingWithoutLog => "serving without log",
+            ServerState::Paused => "paused",
+            ServerState::PausedForReboot => "paused for reboot",
             ServerState::Joining => "joining",
             ServerState::Rebuilding { .. } => "rebuilding",
             ServerState::Restoring => "restoring",
@@ -199,6 +205,8 @@ impl From<String> for ServerState {
         let candidates = [
             ServerState::Serving,
             ServerState::ServingWithoutLog,
+            ServerState::Paused,
+            ServerState::PausedForReboot,
             ServerState::Joining,
             ServerState::Rebuilding { percent },
             ServerState::Restoring,
@@ -413,6 +421,8 @@ mod tests {
         for (state, text) in [
             (ServerState::Serving, "serving"),
             (ServerState::ServingWithoutLog, "serving without log"),
+            (ServerState::Paused, "paused"),
+            (ServerState::PausedForReboot, "paused for reboot"),
             (ServerState::Joining, "joining"),
             (ServerState::Rebuilding { percent: 42 }, "rebuilding 42%"),
             (ServerState::Restoring, "restoring"),

@@ -185,8 +185,8 @@ fn a_server_is_not_killed_while_its_segment_grows() {
     deadline.at = Instant::now();
     let segment = mcomp_shm::segment_path(&supervisor.launch.cluster, 0);
     std::fs::write(&segment, "bytes").unwrap();
-    supervisor.signal(ChildKind::Server, PRIVATE_STOP_SIGNAL);
-    let has_exited = supervisor.wait_gone(ChildKind::Server, deadline);
+    supervisor.signal(Role::is_server, PRIVATE_STOP_SIGNAL);
+    let has_exited = supervisor.wait_gone(Role::is_server, deadline);
     std::fs::remove_file(segment).unwrap();
     assert!(has_exited);
 }

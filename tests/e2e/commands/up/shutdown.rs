@@ -1,4 +1,4 @@
-//! `mcomp up` in a login session, whose machine shuts down.
+//! The last snapshot of `mcomp up`.
 
 use std::fs;
 
@@ -6,6 +6,7 @@ use rustix::process::Signal;
 
 use super::{Up, processes, signal_pid};
 use crate::harness::{Setup, freeze, wait_until};
+use crate::snapshots::final_pause::is_paused;
 
 /// systemd sends SIGTERM and SIGHUP to every process of the session, not only to `mcomp up`.
 #[test]
@@ -31,6 +32,32 @@ fn the_end_of_a_login_session_saves_the_memory() {
         cluster.run(&["health"]).status.success()
     });
     assert_eq!(cluster.ok(&["read", "0", "4"]), b"kept");
+    up.signal(Signal::TERM);
+    assert_eq!(up.ended().code(), Some(0));
+}
+
+#[test]
+fn a_stop_saves_without_the_automatic_restore() {
+    let setup = Setup::new(2, "64KiB").with("[snapshot]\nevery = '1h'\nhold_max = '1min'");
+    let cluster = setup.prepare();
+    let (up, _) = Up::start(&cluster);
+    up.signal(Signal::TERM);
+    assert_eq!(up.ended().code(), Some(0));
+    assert!(String::from_utf8_lossy(&cluster.ok(&["snapshot", "ls"])).contains(".mcs"));
+}
+
+#[test]
+fn a_snapshot_process_that_stops_alone_pauses_nothing() {
+    let cluster = Setup::new(1, "64KiB")
+        .with("[snapshot]\nrestore_on_loss = true")
+        .prepare();
+    let (up, ready) = Up::start(&cluster);
+    let pid = ready["snapshotters"][0]["pid"].as_u64().expect("a pid") as u32;
+    signal_pid(pid, Signal::POWER);
+    wait_until("it has stopped", || {
+        !processes(cluster.dir.path()).contains(&pid)
+    });
+    assert!(!is_paused(&cluster, 0));
     up.signal(Signal::TERM);
     assert_eq!(up.ended().code(), Some(0));
 }

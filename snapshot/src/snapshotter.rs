@@ -85,6 +85,8 @@ struct SnapshotterContext {
     /// Limits the open connections.
     connections: Arc<ConnectionLimiter>,
     stopping: AtomicBool,
+    /// Ends the schedule, whose newer files would delay the last snapshot's backup copy.
+    is_saving_last: AtomicBool,
     /// Guards no data. It exists so that threads can sleep on the `resume` condition variable.
     pause: Mutex<()>,
     /// Signalled at shutdown to wake sleeping threads.
@@ -168,6 +170,7 @@ impl Snapshotter {
             watchdog: Watchdog::start(watchdog_limits).map_err(SnapshotError::Thread)?,
             connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ORIGIN),
             stopping: AtomicBool::new(false),
+            is_saving_last: AtomicBool::new(false),
             pause: Mutex::default(),
             resume: Condvar::new(),
         });
@@ -310,7 +313,7 @@ impl SnapshotterContext {
         };
         let mut knows_cluster = learn_cluster();
         self.pause(FIRST_DELAY.min(every));
-        while !self.is_stopping() {
+        while !self.is_stopping() && !self.is_saving_last.load(Ordering::Relaxed) {
             if !knows_cluster {
                 knows_cluster = learn_cluster();
             }

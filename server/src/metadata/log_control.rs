@@ -23,7 +23,8 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The message with which we reject a command or a write during a final pause.
 pub(crate) const FINAL_PAUSE_MESSAGE: &str = "changes are paused, because a server is stopping or \
-     rebooting, and the last snapshot would miss them: repeat this call when `mcomp health` says OK";
+     rebooting, and the last snapshot would miss them: repeat this call when `mcomp health` \
+     says OK";
 
 /// The handle through which snapshot cuts reach the driver thread.
 #[derive(Debug)]

@@ -172,8 +172,8 @@ impl FinalPause {
         self.keep_for_reboot(time, |_| true)
     }
 
-    /// Like [`FinalPause::keep_for`], if only some servers are about to stop. The others stay paused
-    /// even if they restart, until a restore or [`FinalPause::end_after_reboot`].
+    /// Like [`FinalPause::keep_for`], if only some servers are about to stop. The others stay
+    /// paused even if they restart, until a restore or [`FinalPause::end_after_reboot`].
     pub(crate) fn keep_for_reboot(self, time: Duration, stops: impl Fn(u32) -> bool) -> PauseGaps {
         let keep_secs = u16::try_from(time.as_secs()).unwrap_or(u16::MAX);
         for (id, server) in (0..).zip(&self.servers) {

@@ -86,6 +86,7 @@ impl Snapshotter {
     }
 
     fn save_last(&self, pause: Pause) {
+        self.shared.is_saving_last.store(true, Relaxed);
         let service = &self.shared.service;
         let config = service.master.current_config();
         let held = (pause != Pause::None).then(|| FinalPause::begin(&config));

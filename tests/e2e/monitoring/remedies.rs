@@ -307,8 +307,9 @@ fn lost_metadata() {
 }
 
 fn a_full_cluster() {
-    let cluster = saved(setup(1));
+    let cluster = setup(1).start();
     cluster.ok(&["alloc", "56KiB", "--name", "most"]);
+    cluster.ok(&["snapshot", "create"]);
     cluster.ok(&["health"]);
     cluster.ok(&["alloc", "4KiB", "--name", "more"]);
     for command in remedy(&cluster, "nearly_full", "").iter() {

@@ -397,7 +397,9 @@ impl Directory {
     }
 
     pub(crate) fn end_cut(&self) {
-        self.change(|state| state.paused_for_cut = 0);
+        self.change(|state| {
+            state.paused_for_cut = 0;
+        });
     }
 
     /// Takes account of a change of [`Segment::is_in_final_pause`].
@@ -406,7 +408,9 @@ impl Directory {
     }
 
     fn pause(&self, pagers: u128) -> Result<(), NotReturned> {
-        self.change(|state| state.paused_for_cut = pagers);
+        self.change(|state| {
+            state.paused_for_cut = pagers;
+        });
         self.recall_writers(pagers).inspect_err(|_| self.end_cut())
     }
 

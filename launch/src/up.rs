@@ -51,6 +51,7 @@ use std::ffi::OsString;
 use std::io;
 use std::time::Duration;
 
+use mcomp_client::snapshot::connect::order as failover_order;
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_monitor::phrases::count;
@@ -142,7 +143,7 @@ pub fn run(console: &dyn Console, config: &Config, options: &UpOptions) -> Resul
     };
     let result = run.run(&mut supervisor);
     if is_whole_cluster && matches!(result, Ok(Some(_))) {
-        supervisor.stop_master(config.snapshot().master);
+        supervisor.stop_master(failover_order(config));
     }
     supervisor.stop();
     report_killed(console, &supervisor);

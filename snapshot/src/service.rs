@@ -8,6 +8,7 @@
 use std::convert::Infallible;
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
@@ -61,6 +62,9 @@ pub(crate) struct Service {
     pub(crate) recent_requests: repeats::RecentRequests,
     pub(crate) backups: Arc<Backups>,
     pub(crate) recovery: RecoveryReport,
+    /// Set before the last snapshot. It ends the schedule, whose newer files would delay that
+    /// snapshot's backup copy, and tells other hosts that they can't count on our server.
+    pub(crate) is_leaving: AtomicBool,
 }
 
 impl Service {
@@ -237,6 +241,11 @@ impl PeerConnection {
                 let found = self.service.schedule.predecessor(self.decode(frame)?);
                 let origin = found.map_err(|error| error_for_peer(&error))?;
                 Ok(self.reply(frame.header, kind, 0, &origin)?)
+            }
+            Some(kind @ Kind::SnapshotLeaving) => {
+                let () = self.decode_for(frame, Role::Node)?;
+                let is_leaving = self.service.is_leaving.load(Ordering::SeqCst);
+                Ok(self.reply(frame.header, kind, 0, &is_leaving)?)
             }
             Some(kind @ Kind::SnapshotNames) => {
                 let () = self.decode_for(frame, Role::Admin)?;

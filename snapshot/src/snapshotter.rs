@@ -85,8 +85,6 @@ struct SnapshotterContext {
     /// Limits the open connections.
     connections: Arc<ConnectionLimiter>,
     stopping: AtomicBool,
-    /// Ends the schedule, whose newer files would delay the last snapshot's backup copy.
-    is_saving_last: AtomicBool,
     /// Guards no data. It exists so that threads can sleep on the `resume` condition variable.
     pause: Mutex<()>,
     /// Signalled at shutdown to wake sleeping threads.
@@ -166,11 +164,11 @@ impl Snapshotter {
                 recent_requests: RecentRequests::default(),
                 backups: Backups::start(config.clone(), id).map_err(SnapshotError::Thread)?,
                 recovery: RecoveryReport::default(),
+                is_leaving: AtomicBool::new(false),
             }),
             watchdog: Watchdog::start(watchdog_limits).map_err(SnapshotError::Thread)?,
             connections: ConnectionLimiter::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ORIGIN),
             stopping: AtomicBool::new(false),
-            is_saving_last: AtomicBool::new(false),
             pause: Mutex::default(),
             resume: Condvar::new(),
         });
@@ -313,7 +311,7 @@ impl SnapshotterContext {
         };
         let mut knows_cluster = learn_cluster();
         self.pause(FIRST_DELAY.min(every));
-        while !self.is_stopping() && !self.is_saving_last.load(Ordering::Relaxed) {
+        while !self.is_stopping() && !self.service.is_leaving.load(Ordering::SeqCst) {
             if !knows_cluster {
                 knows_cluster = learn_cluster();
             }

@@ -185,19 +185,19 @@ fn changes_in(zone: &str, status: &ClusterStatus) -> Vec<String> {
     reasons.collect()
 }
 
-/// Says what would be unavailable without server `id`, unless its stop makes no difference.
-fn reason_to_stay(present: &mut CurrentMembers, id: u32) -> Option<String> {
+/// Says what would be unavailable without the servers `ids`, unless that makes no difference.
+fn reason_to_stay(present: &mut CurrentMembers, ids: &[u32]) -> Option<String> {
     let servers = present.request_statuses();
     let topology = present.request_topology(&servers);
     let with_server = unavailable(&topology, &servers, &[]);
-    let without_server = unavailable(&topology, &servers, &[id]);
+    let without_server = unavailable(&topology, &servers, ids);
     (without_server.len() > with_server.len()).then(|| without_server.join("; "))
 }
 
-/// Whether stopping server `id` now would make some memory or the metadata unavailable.
-pub(super) fn is_needed(config: &Config, id: u32) -> bool {
+/// Whether stopping the servers `ids` now would make some memory or the metadata unavailable.
+pub(super) fn are_needed(config: &Config, ids: &[u32]) -> bool {
     CurrentMembers::listed(config, STATUS_TIMEOUT)
-        .is_ok_and(|mut present| reason_to_stay(&mut present, id).is_some())
+        .is_ok_and(|mut present| reason_to_stay(&mut present, ids).is_some())
 }
 
 /// Delays the shutdown of server `id` for as long as stopping it would make some memory or the
@@ -212,7 +212,7 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
         let Ok(mut present) = CurrentMembers::listed(&config, STATUS_TIMEOUT) else {
             return;
         };
-        while let Some(reason) = reason_to_stay(&mut present, id)
+        while let Some(reason) = reason_to_stay(&mut present, &[id])
             && sender.send(reason).is_ok()
         {
             std::thread::sleep(POLL_INTERVAL);

@@ -9,7 +9,7 @@ use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
 use super::daemon::{Daemon, Service, keep_alive_while};
-use super::health::is_needed;
+use super::health::are_needed;
 use super::own_names::start_when_resolved;
 use super::process::{Wakeup, own_id, print_status};
 use crate::exit::Exit;
@@ -74,8 +74,8 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         if daemon.signals.is_cluster_stopping() {
             keep_alive_while(has_advanced, || snapshotter.save_for_cluster_stop(announce));
         } else if wakeup == (Wakeup::Stop { may_linger: true }) {
-            let is_needed = || is_needed(daemon.config(), id);
-            let save = || snapshotter.save_for_reboot(is_system_stopping, is_needed, announce);
+            let are_needed = |ids: &[u32]| are_needed(daemon.config(), ids);
+            let save = || snapshotter.save_for_reboot(is_system_stopping, are_needed, announce);
             keep_alive_while(has_advanced, save);
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());

@@ -209,6 +209,9 @@ numbered! {
         /// Asks the snapshot master to abort a job's periodic snapshot, if there is an earlier file
         /// on which the next snapshot can build.
         SnapshotCancel = 0x4b "snapshot_cancel",
+        /// Asks a snapshot process whether it has begun its last snapshot, after which its server
+        /// will stop too. The request is empty, and the reply is a `bool`.
+        SnapshotLeaving = 0x4c "snapshot_leaving",
         /// Asks a snapshot process whether only an earlier cluster with the same name has saved
         /// memory in its folder. The body is the current cluster's ID, and the reply is an optional
         /// [`crate::control::SnapshotOrigin`].

@@ -264,11 +264,15 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Stops the snapshot process of server `id` after a last snapshot, for which it needs all the
-    /// other children. Call this before [`Supervisor::stop`], if they are the whole cluster.
-    pub(super) fn stop_master(&mut self, id: u32) {
+    /// Stops the first of these snapshot processes that is running. It takes a last snapshot, for
+    /// which it needs the other children. Call this before [`Supervisor::stop`], if they are the
+    /// whole cluster.
+    pub(super) fn stop_master(&mut self, ids: impl Iterator<Item = u32>) {
         self.thaw_all();
-        self.stop_group(|role| role == Role::Snapshotter(id), CLUSTER_STOP_SIGNAL);
+        let is_running = |role: &Role| self.running().any(|(running, _)| running == *role);
+        if let Some(master) = ids.map(Role::Snapshotter).find(is_running) {
+            self.stop_group(|role| role == master, CLUSTER_STOP_SIGNAL);
+        }
     }
 
     fn stop_group(&mut self, group: impl Fn(Role) -> bool + Copy, signal: Signal) {

@@ -25,6 +25,7 @@ fn service() -> Arc<Service> {
     .unwrap();
     Arc::new(Service {
         recovery: RecoveryReport::default(),
+        is_leaving: AtomicBool::new(false),
         schedule: Schedule::new(config.clone()),
         master: Master::new(config.clone()),
         recent_requests: Default::default(),

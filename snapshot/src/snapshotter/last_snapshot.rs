@@ -5,19 +5,25 @@
 //! turns, and the first snapshot serves them all. It needs their snapshot processes, so nobody may
 //! leave before it is saved.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
+use mcomp_client::snapshot::RequestError;
+use mcomp_client::snapshot::connect::connect_snapshot_process;
 use mcomp_client::snapshot::requests::{request_snapshot, snapshotter_status};
 use mcomp_config::Config;
-use mcomp_net::Cancellation;
+use mcomp_net::{CallError, Cancellation};
 use mcomp_wire::control::SnapshotCreate;
+use mcomp_wire::{Kind, Role};
+use parking_lot::Mutex;
 
 use super::Snapshotter;
 use crate::cut_coordinator::final_pause::FinalPause;
 use crate::master::SnapshotRequest;
+use crate::parallel::{Effort, for_each};
 
 /// How long the master waits for a stalled backup copy. After that, the copy is left for the next
 /// start.
@@ -47,11 +53,11 @@ impl Snapshotter {
     /// restores them. We call `on_start` first.
     pub fn save_for_cluster_stop(&self, on_start: impl FnOnce()) {
         let service = &self.shared.service;
-        let settings = service.config.snapshot();
-        if settings.every.is_none() && !settings.restore_on_loss {
+        if !wants_last_snapshot(&service.config) {
             return;
         }
         on_start();
+        service.is_leaving.store(true, SeqCst);
         // Servers that were added elsewhere go on serving.
         let is_whole = service.master.current_config().n() <= service.config.n();
         self.save_last(if is_whole {
@@ -61,32 +67,48 @@ impl Snapshotter {
         });
     }
 
-    /// Saves the memory for the automatic restore, if a reboot could follow this process's stop. We
-    /// call `on_start` first. `is_needed` says whether our server's stop would break a majority.
+    /// Saves the memory, if a reboot could follow this process's stop. We call `on_start` first.
+    /// `are_needed` says whether a stop of some servers breaks a majority.
     pub fn save_for_reboot(
         &self,
         is_host_stopping: impl FnOnce() -> bool,
-        is_needed: impl FnOnce() -> bool,
+        are_needed: impl FnOnce(&[u32]) -> bool,
         on_start: impl FnOnce(),
     ) {
-        let config = &self.shared.service.config;
-        if !config.snapshot().restore_on_loss || !self.shared.is_member() {
+        let service = &self.shared.service;
+        if !wants_last_snapshot(&service.config) || !self.shared.is_member() {
             return;
         }
-        let is_only_copy = config.replicas() == 1;
-        let pause = match is_host_stopping() {
-            true if is_only_copy || is_needed() => Pause::ForOwnServer,
-            true => Pause::None,
-            // Without systemd, we can't tell a shutdown from a restart of this process.
-            false if is_only_copy && self.is_master() => Pause::None,
-            false => return,
-        };
+        let restores = service.config.snapshot().restore_on_loss;
+        let is_only_copy = service.config.replicas() == 1;
+        let is_host_stopping = is_host_stopping();
+        // Without systemd, we can't tell a shutdown from a restart of this process.
+        let is_saving = is_host_stopping || (restores && is_only_copy && self.is_master());
+        if !is_saving {
+            return;
+        }
         on_start();
+        // This comes before we ask the others. So of hosts that stop together, the later ones know
+        // of the earlier ones.
+        service.is_leaving.store(true, SeqCst);
+        let config = service.master.current_config();
+        // Without replicas, the other servers go on unless a restore is going to roll them back.
+        let ends_cluster = || {
+            if is_only_copy {
+                restores || config.n() == 1
+            } else {
+                are_needed(&leaving_servers(&config))
+            }
+        };
+        let pause = if is_host_stopping && ends_cluster() {
+            Pause::ForOwnServer
+        } else {
+            Pause::None
+        };
         self.save_last(pause);
     }
 
     fn save_last(&self, pause: Pause) {
-        self.shared.is_saving_last.store(true, Relaxed);
         let service = &self.shared.service;
         let config = service.master.current_config();
         let held = (pause != Pause::None).then(|| FinalPause::begin(&config));
@@ -108,6 +130,14 @@ impl Snapshotter {
         if !is_saved {
             return;
         }
+        // The copy can outlast the pause's time limit, so that starts only afterwards.
+        if self.is_master()
+            && let Some(created) = service.stats.counts().last
+        {
+            let _ = service
+                .backups
+                .copy(&created, LAST_COPY_TIMEOUT, &mut || true);
+        }
         if let Some(held) = held {
             let time = if config.replicas() == 1 {
                 REBOOT_TIMEOUT
@@ -117,14 +147,32 @@ impl Snapshotter {
             let stops = |id| pause == Pause::ForAllServers || id == service.id;
             held.keep_for_reboot(time, stops).log();
         }
-        if self.is_master()
-            && let Some(created) = service.stats.counts().last
-        {
-            let _ = service
-                .backups
-                .copy(&created, LAST_COPY_TIMEOUT, &mut || true);
-        }
     }
+}
+
+fn wants_last_snapshot(config: &Config) -> bool {
+    config.snapshot().every.is_some() || config.snapshot().restore_on_loss
+}
+
+/// Returns the servers that are about to stop, including ours: those whose snapshot process has
+/// begun its last snapshot, or has exited.
+fn leaving_servers(config: &Config) -> Vec<u32> {
+    let is_leaving = |id| match connect_snapshot_process(config, id, Role::Node) {
+        // A process that exits meanwhile closes the connection, but an older release rejects us.
+        Ok((_, mut connection)) => connection
+            .call(Kind::SnapshotLeaving, &())
+            .unwrap_or_else(|error| !matches!(error, CallError::Rejected { .. })),
+        Err(error) => matches!(error, RequestError::NotRunning { .. }),
+    };
+    let ids = Vec::from_iter(0..config.n());
+    let leaving = Mutex::new(Vec::new());
+    let Ok(()) = for_each(&ids, Effort::Threads(ids.len()), |&id, (): &mut ()| {
+        if is_leaving(id) {
+            leaving.lock().push(id);
+        }
+        Ok::<(), Infallible>(())
+    });
+    leaving.into_inner()
 }
 
 /// Waits for the servers to pause, and for the hosts that have paused them before us, unless the

@@ -525,6 +525,16 @@ impl Cluster {
         );
     }
 
+    /// Signals all snapshot processes at once, and checks that each exits with 0.
+    pub(crate) fn stop_snapshotters_together(&mut self) {
+        for child in self.snapshotters.iter().flatten() {
+            send_signal(child.id(), Signal::TERM);
+        }
+        for mut child in self.snapshotters.iter_mut().filter_map(Option::take) {
+            assert_eq!(exit_code(&mut child), Some(0));
+        }
+    }
+
     /// Freezes server `id`, and waits until all its threads have stopped. SIGCONT continues it.
     pub(crate) fn freeze_server(&self, id: u32) {
         freeze(self.server_pid(id));

@@ -5,19 +5,19 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use rustix::process::Signal;
-
 use super::reboots::{reboot, wait_for_restores};
 use super::{UNSUPERVISED, text};
 use crate::harness::{Cluster, Setup, wait_until};
 use crate::snapshots::final_pause::is_paused;
+
+const RESTORE: &str = "restore_on_loss = true";
 
 /// Starts a cluster that holds "last", with a `systemctl` that reports this state of the system.
 fn start(n: u32, replicas: u32, state: &str, settings: &str) -> Cluster {
     // The folder is on disk, because /dev/shm might be mounted with noexec.
     let mut cluster = Setup::new(n, "1MiB")
         .replicated(replicas)
-        .with("[snapshot]\nevery = '1h'\nrestore_on_loss = true\nhold_max = '1min'")
+        .with("[snapshot]\nevery = '1h'\nhold_max = '1min'")
         .with(settings)
         .start_servers();
     let systemctl = cluster.dir.path().join("systemctl");
@@ -56,7 +56,7 @@ fn assert_restored(cluster: &mut Cluster, ids: &[u32]) {
 
 #[test]
 fn a_restart_pauses_nothing_and_only_the_master_saves() {
-    let mut cluster = start(2, 1, "running", "");
+    let mut cluster = start(2, 1, "running", RESTORE);
     cluster.stop_snapshotter(1);
     assert_eq!(count_snapshots(&cluster), 0);
     start_unit(&mut cluster, 1);
@@ -68,7 +68,7 @@ fn a_restart_pauses_nothing_and_only_the_master_saves() {
 #[test]
 fn a_reboot_of_any_host_pauses_all_servers_until_the_restore() {
     for (host, survivor) in [(0, 1), (1, 0)] {
-        let mut cluster = start(2, 1, "stopping", "");
+        let mut cluster = start(2, 1, "stopping", RESTORE);
         cluster.stop_snapshotter(host);
         assert!(is_paused(&cluster, host));
         cluster.stop_server(host);
@@ -81,7 +81,7 @@ fn a_reboot_of_any_host_pauses_all_servers_until_the_restore() {
 
 #[test]
 fn a_pause_is_explained_and_ends_when_the_host_returns_with_its_memory() {
-    let mut cluster = start(2, 1, "stopping", "");
+    let mut cluster = start(2, 1, "stopping", RESTORE);
     cluster.stop_snapshotter(1);
     let health = text(cluster.run(&["health"]).stdout);
     assert!(health.contains("because a host is rebooting"), "{health}");
@@ -99,7 +99,7 @@ fn a_pause_is_explained_and_ends_when_the_host_returns_with_its_memory() {
 
 #[test]
 fn accepting_the_loss_ends_the_pause() {
-    let mut cluster = start(2, 1, "stopping", "");
+    let mut cluster = start(2, 1, "stopping", RESTORE);
     cluster.stop_snapshotter(0);
     reboot(&mut cluster, &[0]);
     wait_until("the loss is accepted", || {
@@ -114,13 +114,8 @@ fn accepting_the_loss_ends_the_pause() {
 
 #[test]
 fn hosts_that_shut_down_together_share_one_snapshot() {
-    let mut cluster = start(3, 1, "stopping", "");
-    for id in 0..3 {
-        cluster.signal_snapshotter(id, Signal::TERM);
-    }
-    for id in 0..3 {
-        cluster.stop_snapshotter(id);
-    }
+    let mut cluster = start(3, 1, "stopping", RESTORE);
+    cluster.stop_snapshotters_together();
     for log in (0..3).map(|id| cluster.log("snapshotter", id)) {
         assert!(!log.contains("failed") && !log.contains("aborted"), "{log}");
     }
@@ -130,14 +125,15 @@ fn hosts_that_shut_down_together_share_one_snapshot() {
 
 #[test]
 fn a_failing_backup_does_not_end_the_pause() {
-    let mut cluster = start(2, 1, "stopping", "backup = 'systemctl/no-folder'");
+    let settings = format!("{RESTORE}\nbackup = 'systemctl/no-folder'");
+    let mut cluster = start(2, 1, "stopping", &settings);
     cluster.stop_snapshotter(1);
     assert!(is_paused(&cluster, 0) && is_paused(&cluster, 1));
 }
 
 #[test]
 fn a_replicated_host_saves_and_pauses_only_if_it_breaks_the_majority() {
-    let mut cluster = start(3, 3, "stopping", "");
+    let mut cluster = start(3, 3, "stopping", RESTORE);
     cluster.ok(&["write", "0", "old!"]);
     cluster.stop_snapshotter(2);
     assert_eq!(count_snapshots(&cluster), 1);
@@ -151,4 +147,23 @@ fn a_replicated_host_saves_and_pauses_only_if_it_breaks_the_majority() {
     assert!(is_paused(&cluster, 0));
     cluster.stop_snapshotter(0);
     assert_restored(&mut cluster, &[0, 1, 2]);
+}
+
+/// Each of them still sees all servers running, as also on a host that has several.
+#[test]
+fn replicated_hosts_that_shut_down_together_pause_for_their_snapshot() {
+    let mut cluster = start(3, 3, "stopping", RESTORE);
+    cluster.stop_snapshotters_together();
+    assert!((0..3).all(|id| is_paused(&cluster, id)));
+    assert_restored(&mut cluster, &[0, 1, 2]);
+}
+
+#[test]
+fn without_the_automatic_restore_a_host_saves_and_pauses_only_the_sole_server() {
+    for n in [1, 2] {
+        let mut cluster = start(n, 1, "stopping", "");
+        cluster.stop_snapshotter(n - 1);
+        assert_eq!(count_snapshots(&cluster), 1);
+        assert_eq!(is_paused(&cluster, 0), n == 1);
+    }
 }

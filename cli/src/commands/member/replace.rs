@@ -72,18 +72,22 @@ pub(super) fn replace(
     drop(cancel_guard);
     // A repeated command saves too, because the first might not have waited.
     let is_cancelled = !watch.is_announced && report.target_address(id).is_some();
-    if is_in_time && !args.no_wait && !is_cancelled {
-        watch.save_if_master(&config).with_context(|| {
-            format!(
-                "server {id} is at {address}, but its snapshots are on the old machine, so start \
-                 its snapshot process and run `mcomp snapshot create` until it succeeds"
-            )
-        })?;
-    }
+    let saved = if is_in_time && !args.no_wait && !is_cancelled {
+        watch.save_if_master(&config)
+    } else {
+        Ok(())
+    };
+    // The move has happened even if the save has failed.
     watch.print(is_in_time)?;
     if is_in_time && !args.no_wait && watch.is_announced {
         watch.note_next_steps(&config);
     }
+    saved.with_context(|| {
+        format!(
+            "server {id} is at {address}, but its snapshots are on the old machine, so start its \
+             snapshot process and run `mcomp snapshot create` until it succeeds"
+        )
+    })?;
     Ok(if is_in_time {
         Exit::DONE
     } else {

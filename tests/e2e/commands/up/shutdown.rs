@@ -47,6 +47,19 @@ fn a_stop_saves_without_the_automatic_restore() {
 }
 
 #[test]
+fn a_stand_in_takes_the_last_snapshot_if_the_master_has_died() {
+    let setup = Setup::new(3, "64KiB").replicated(3);
+    let cluster = setup.with("[snapshot]\nevery = '1h'").prepare();
+    let (up, ready) = Up::start(&cluster);
+    let master = ready["snapshotters"][0]["pid"].as_u64().expect("a pid");
+    signal_pid(master as u32, Signal::KILL);
+    wait_until("`up` has noticed", || up.log().contains("SIGKILL"));
+    up.signal(Signal::TERM);
+    assert_eq!(up.ended().code(), Some(0));
+    assert!(String::from_utf8_lossy(&cluster.ok(&["snapshot", "ls"])).contains(".mcs"));
+}
+
+#[test]
 fn a_snapshot_process_that_stops_alone_pauses_nothing() {
     let cluster = Setup::new(1, "64KiB")
         .with("[snapshot]\nrestore_on_loss = true")

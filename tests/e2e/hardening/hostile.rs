@@ -159,6 +159,7 @@ fn a_kept_staging_buffer_has_no_memory() {
 fn only_servers_send_messages_of_servers() {
     let cluster = Setup::new(3, "64KiB").replicated(3).start_servers();
     cluster.wait_until_serving();
+    cluster.allocate_and_free();
     let node = hello(&cluster, 0, Role::Node);
     let mut fragment = Vec::new();
     PeerFragment {

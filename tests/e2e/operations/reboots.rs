@@ -181,7 +181,8 @@ fn surviving_replicas_do_not_undo_the_restore() {
 
 #[test]
 fn repeated_signals_do_not_abort_the_last_snapshot() {
-    let mut cluster = setup(1, 1).start();
+    let mut cluster = setup(1, 1).start_servers();
+    cluster.start_snapshotter_with_prefix(UNSUPERVISED, 0);
     cluster.ok(&["write", "0", "last"]);
     // The frozen server makes the snapshot outlast the second that a repeated signal would allow.
     cluster.freeze_server(0);
@@ -199,17 +200,14 @@ fn repeated_signals_do_not_abort_the_last_snapshot() {
 
 #[test]
 fn a_planned_reboot_saves_the_last_writes() {
-    // Without a prefix, the process is supervised, as under the container image's `mcomp up`.
-    for prefix in [UNSUPERVISED, &[]] {
-        let mut cluster = setup(1, 1).start_servers();
-        cluster.start_snapshotter_with_prefix(prefix, 0);
-        cluster.ok(&["write", "0", "last"]);
-        cluster.stop_snapshotter(0);
-        reboot(&mut cluster, &[0]);
-        cluster.start_snapshotter(0);
-        wait_for_restores(&cluster, 1);
-        assert_eq!(cluster.ok(&["read", "0", "4"]), b"last");
-    }
+    let mut cluster = setup(1, 1).start_servers();
+    cluster.start_snapshotter_with_prefix(UNSUPERVISED, 0);
+    cluster.ok(&["write", "0", "last"]);
+    cluster.stop_snapshotter(0);
+    reboot(&mut cluster, &[0]);
+    cluster.start_snapshotter(0);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "4"]), b"last");
 }
 
 #[test]

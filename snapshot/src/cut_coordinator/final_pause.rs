@@ -6,7 +6,7 @@
 //! One thread for each server holds a connection, and repeats PAUSE_WRITES on it, or on a new one
 //! if the server has restarted. The reply has a number that changes if the pause was interrupted.
 //!
-//! Nothing here fails a snapshot, because one that misses the last writes is better than none.
+//! If the pause fails, we still save: a snapshot without the last writes is better than none.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -603,7 +603,7 @@ fn without_a_secret_another_users_snapshot_is_restored_only_on_request() {
     chown(&copy, STRANGER, None).expect("a file");
     assert_refused(&cluster, 77);
     cluster.ok(&["restore", "latest", "--unsigned"]);
-    // This is how the folder of a service account looks to root.
+    // A file is trusted if its folder has the same owner, such as a service account.
     chown(cluster.dir.path().join("backup"), STRANGER, None).expect("a folder");
     cluster.ok(&["restore", "latest"]);
 }
